@@ -18,7 +18,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_mins(4);
 ///
 /// The task's own result is replaced by a failure in two cases:
 ///
-/// - The flush fails, unless only other users' files lack quota or space. `uid` is the task's user.
+/// - The flush fails, unless only files that the user has not written lack quota or space. `uid` is the task's user.
 /// - The mount has discarded any writes since the task started. The mount does not know which process made
 ///   those writes, so every task that was running fails.
 pub(super) fn verify(mount: &Path, (began, uid): (Instant, u32), ended: Ended) -> Ended {
@@ -43,7 +43,7 @@ fn flush(mount: &Path, began: Instant, uid: u32) -> Result<(), String> {
     }
 }
 
-/// Whether the mount confirms that it cannot flush some files, and that none of them belongs to the user.
+/// Whether the mount confirms that it cannot flush some files, and that the user neither owns nor has written any.
 fn only_others_are_unflushed(mount: &Path, uid: u32) -> bool {
     let mut owners = vec![0; 64 << 10];
     rustix::fs::getxattr(mount, xattr::UNFLUSHED, &mut owners[..]).is_ok_and(|len| {

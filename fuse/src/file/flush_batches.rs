@@ -73,10 +73,13 @@ impl<F: Fabric> FileTable<F> {
     }
 
     /// Flushes every file, even if some flushes fail, and returns the first error. If a user ID is given,
-    /// errors for other users' files are not returned. Those files are still flushed.
+    /// errors are returned only for the files that the user owns or has opened for writing. All files are still flushed.
     pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
         let reports_error = |file: &OpenFile| {
-            user.is_none_or(|uid| self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid))
+            let has_written = |uid| file.state().opened_by.contains(&uid);
+            user.is_none_or(|uid| {
+                has_written(uid) || self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid)
+            })
         };
         self.flush_matching(|_| true, reports_error)
     }

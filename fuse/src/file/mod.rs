@@ -309,12 +309,19 @@ impl<F: Fabric> FileTable<F> {
         self.select(|file| is_dirty(&file.state()).then(|| file.ino()))
     }
 
-    /// Returns the owners of the files whose last flush failed, or whose writes are left from a lost session.
-    pub(crate) fn owners_of_unflushed(&self) -> Result<HashSet<u32>> {
+    /// Returns the owners and the writers of the files whose last flush failed, or whose writes are left from a lost session.
+    pub(crate) fn users_of_unflushed(&self) -> Result<HashSet<u32>> {
         let is_stuck =
             |state: &state::FileState| !state.deleted && (state.failing || state.suspended.is_some());
-        let stuck: Vec<Ino> = self.select(|file| is_stuck(&file.state()).then(|| file.ino()));
-        stuck.into_iter().map(|ino| Ok(self.fabric.attr(ino)?.uid)).collect()
+        let stuck: Vec<(Ino, Vec<u32>)> = self.select(|file| {
+            let state = file.state();
+            is_stuck(&state).then(|| (file.ino(), state.opened_by.clone()))
+        });
+        let mut users = HashSet::new();
+        for (ino, writers) in stuck {
+            users.extend(writers.into_iter().chain([self.fabric.attr(ino)?.uid]));
+        }
+        Ok(users)
     }
 
     /// All files that are open.

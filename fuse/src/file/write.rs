@@ -72,6 +72,16 @@ impl<F: Fabric> FileTable<F> {
         stored
     }
 
+    /// Records that a user has opened the file for writing.
+    pub(crate) fn note_opener(&self, ino: Ino, uid: u32) {
+        if let Some(file) = self.find(ino) {
+            let users = &mut file.state().opened_by;
+            if !users.contains(&uid) {
+                users.push(uid);
+            }
+        }
+    }
+
     /// Records which thread wrote to a file's buffer.
     pub(crate) fn note_writer(&self, ino: Ino, thread: u32) {
         if let Some(file) = self.find(ino) {

@@ -52,7 +52,7 @@ impl<F: Fabric> Fs<F> {
         if ino == crate::control::MOUNT_ROOT && name == kos_types::xattr::UNFLUSHED {
             return Ok(self
                 .files
-                .owners_of_unflushed()?
+                .users_of_unflushed()?
                 .iter()
                 .flat_map(|uid| format!("{uid}\n").into_bytes())
                 .collect());

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::fchown;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -67,16 +66,24 @@ $client->getc;
 }
 
 #[test]
-fn unrelated_flush_failure_does_not_fail_job() {
+fn flush_failure_fails_only_the_jobs_of_users_who_wrote_the_file() {
     let mut daemon = Daemon::with_ram(8 << 20);
     let (jobs, path) = (JobsDir::of(&daemon), daemon.mem().join("large"));
-    let theirs = File::options().read(true).write(true).create_new(true).open(&path).expect("create");
-    fchown(&theirs, Some(4321), None).expect("chown");
-    for (name, value) in [("pin", "ram"), ("durability", "memory"), ("compress", "none")] {
-        setxattr(&path, format!("user.kos.{name}"), value.as_bytes(), XattrFlags::empty()).expect("a policy");
-    }
+    let create = || {
+        rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(4321)).expect("setuid");
+        File::options().read(true).write(true).create_new(true).open(&path).expect("create")
+    };
     // Writes to a mapping reserve no space, so this pinned file outgrows the memory tier and cannot be flushed.
-    theirs.set_len(48 << 20).expect("size");
+    let pinned_file_of_another_user = || {
+        let file = std::thread::scope(|scope| scope.spawn(create).join().expect("creates"));
+        for (name, value) in [("pin", "ram"), ("durability", "memory"), ("compress", "none")] {
+            setxattr(&path, format!("user.kos.{name}"), value.as_bytes(), XattrFlags::empty())
+                .expect("a policy");
+        }
+        file.set_len(48 << 20).expect("size");
+        file
+    };
+    let theirs = pinned_file_of_another_user();
     #[expect(unsafe_code, reason = "only a mapping can write without a reservation")]
     // SAFETY: nobody else changes the file.
     unsafe { memmap2::MmapMut::map_mut(&theirs) }.expect("map").fill(7);
@@ -86,6 +93,19 @@ fn unrelated_flush_failure_does_not_fail_job() {
     assert_eq!(jobs.wait("job"), "0\n", "{}", jobs.read("job", "status"));
     assert_eq!(jobs.status("job", "state"), "\"done\"");
     assert!(cannot_flush());
+    fs::remove_file(&path).expect("remove");
+    drop(theirs);
+
+    let theirs = pinned_file_of_another_user();
+    let store = "import mmap, os, sys; mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)[:] = b'x' * (48 << 20)";
+    let spec = format!("writes = [{path:?}]\ncommand = ['/usr/bin/python3', '-c', {store:?}, {path:?}]\n");
+    fs::write(jobs.dir.join("writer"), spec).expect("submitted");
+    assert_ne!(jobs.wait("writer"), "0\n");
+    assert!(
+        jobs.status("writer", "reason").contains("may be incomplete"),
+        "{}",
+        jobs.read("writer", "status")
+    );
     fs::remove_file(path).expect("remove");
     drop(theirs);
     daemon.stop();

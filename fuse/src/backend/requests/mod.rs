@@ -193,6 +193,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             {
                 fs.control.drafts.open((node, *handle), file, context.caller.pid);
             }
+            if let Some(writer) = writer.filter(|_| opened.is_ok()) {
+                fs.files.note_opener(node, writer.uid());
+            }
             if appends && let Ok((handle, caching)) = &mut opened {
                 fs.outputs.add(&fs.files.buffers, *handle);
                 // Bypass the page cache for this handle. The mount turns the handle's writes into appends

@@ -256,7 +256,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let file = leased.and_then(|()| made.take().map_or_else(make, |attr| Ok((attr, false))));
             let opened = file.and_then(|(attr, is_open)| {
                 made.set(Some(attr.clone()));
-                open_created(fs, flags, (attr, is_open))
+                open_created(fs, (flags, context), (attr, is_open))
             });
             unless_fenced(opened, reply, |reply, opened| {
                 let created = created(fs, dir, flags, opened);
@@ -289,13 +289,13 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             Err(e) => return reply(Err(errno(&e))),
         };
         if sole_mount.is_some() {
-            return reply(open_tmpfile(&self.fs, dir, flags, &made, Ok(())));
+            return reply(open_tmpfile(&self.fs, dir, (flags, context), &made, Ok(())));
         }
         drop(current);
         // Take an exclusive lease, because the file is about to be written.
         self.fs.acquire(vec![whole_file(made.ino, Mode::Exclusive)], move |fs, leased| {
             let (_timeout, _current) = (timeout, once.enter());
-            reply(open_tmpfile(fs, dir, flags, &made, leased));
+            reply(open_tmpfile(fs, dir, (flags, context), &made, leased));
         });
     }
 }
@@ -319,12 +319,16 @@ fn create_leases<F: Fabric + 'static>(
 fn open_tmpfile<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,
-    flags: i32,
+    (flags, context): (i32, RequestContext),
     made: &Attr,
     leased: Result<(), Error>,
 ) -> FuseResult<CreateReply> {
-    let opened =
-        created(fs, dir, flags, leased.and_then(|()| open_created(fs, flags, (made.clone(), false))));
+    let opened = created(
+        fs,
+        dir,
+        flags,
+        leased.and_then(|()| open_created(fs, (flags, context), (made.clone(), false))),
+    );
     fs.unlinked(made);
     opened
 }
@@ -340,7 +344,7 @@ type OpenedFile = ((u64, CacheMode), Attr);
 /// open with the leader.
 fn open_created<F: Fabric>(
     fs: &Fs<F>,
-    flags: i32,
+    (flags, context): (i32, RequestContext),
     (made, is_open): (Attr, bool),
 ) -> Result<OpenedFile, Error> {
     let consistency = fs.consistency_of(made.ino);
@@ -349,7 +353,9 @@ fn open_created<F: Fabric>(
     }
     // Reuse the attributes that the leader returned. They are current, because the new file has no buffered
     // writes.
-    fs.open_stored((made.ino, is_open.then_some(made)), (flags, consistency?), &no_passthrough)
+    let ino = made.ino;
+    fs.open_stored((ino, is_open.then_some(made)), (flags, consistency?), &no_passthrough)
+        .inspect(|_| fs.files.note_opener(ino, context.uid()))
 }
 
 /// Builds the reply to a request that creates and opens a file.
