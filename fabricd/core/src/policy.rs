@@ -136,15 +136,21 @@ impl PolicySettings {
     /// Returns true if every field is set, so that nothing is left to inherit.
     #[must_use]
     pub const fn is_complete(&self) -> bool {
-        self.class.is_some()
-            && self.geometry.is_some()
-            && self.compress.is_some()
-            && self.pin.is_some()
-            && self.share.is_some()
-            && self.seal_on_close.is_some()
-            && self.on_gpu.is_some()
-            && self.consistency.is_some()
-            && self.is_standby
+        matches!(
+            self,
+            Self {
+                class: Some(_),
+                geometry: Some(_),
+                covers_default: _,
+                compress: Some(_),
+                pin: Some(_),
+                share: Some(_),
+                seal_on_close: Some(_),
+                on_gpu: Some(_),
+                consistency: Some(_),
+                is_standby: true,
+            }
+        )
     }
 
     /// Returns the storage policy. `default` is the erasure code to use if no attribute sets one.
