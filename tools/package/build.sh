@@ -125,6 +125,7 @@ build_deb
 build_rpm
 build_tarball
 /usr/bin/python3 -m hatchling build --target wheel --directory "$out" >/dev/null
+chmod 644 "$out"/*.whl
 (cd "$out" && sha256sum kosfs* >SHA256SUMS)
 rm -rf dist
 mv "$out" dist
