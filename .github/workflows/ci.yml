@@ -33,6 +33,17 @@ jobs:
       - name: make test
         run: bash .ci/run
 
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - name: Check the dependencies against the RustSec advisories
+        run: |
+          rustup toolchain install 1.95 --profile minimal
+          rustup default 1.95
+          CARGO_TARGET_DIR="$HOME/.cache/kosfs/target" tools/deny.sh advisories
+
   dist:
     if: github.ref_type == 'tag'
     needs: test
