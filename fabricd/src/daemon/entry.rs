@@ -39,53 +39,42 @@ pub fn main() -> ExitCode {
     if let Err(e) = shrink_snapshot_numbers() {
         return exit_with(Err(e));
     }
-    if let [_, mode, mount, hidden @ ..] = &args[..]
-        && mode == "launch"
-    {
-        return launch(mount.into(), hidden);
-    }
-    if let [_, mode, options @ .., dir] = &args[..]
-        && mode == probe::MODE
-    {
-        let written = writeln!(
-            io::stdout(),
-            "{}",
-            probe::outcome(dir.as_ref(), options.iter().any(|word| word == "--fsync"))
-        );
-        return exit_with(written.map_err(|e| Error::io("probe", &e)));
-    }
-    if args.get(1).is_some_and(|mode| mode == kos_fuse::notifier::MODE) {
-        return kos_fuse::notifier::run();
-    }
-    if args.get(1).is_some_and(|mode| mode == "--agent") {
-        kos_types::survival::protect_daemon();
-        return exit_with(agent::run(agent::Args::parse()));
-    }
-    if args.get(1).is_some_and(|mode| mode == "--store") {
-        let args = store::Args::parse();
-        detach();
-        if args.restart {
-            let code = store_supervisor::run();
-            kos_types::flush_log();
-            return code.unwrap_or_else(|e| exit_with(Err(Error::io("supervisor", &e))));
+    let words = args.get(2..).unwrap_or_default();
+    match (args.get(1).and_then(|mode| mode.to_str()), words) {
+        (Some("launch"), [mount, hidden @ ..]) => launch(mount.into(), hidden),
+        (Some(probe::MODE), [options @ .., dir]) => {
+            let outcome = probe::outcome(dir.as_ref(), options.iter().any(|word| word == "--fsync"));
+            exit_with(writeln!(io::stdout(), "{outcome}").map_err(|e| Error::io("probe", &e)))
         }
-        kos_types::start_overload_monitor();
-        return exit_with(store::run(args));
+        (Some(kos_fuse::notifier::MODE), _) => kos_fuse::notifier::run(),
+        (Some("--agent"), _) => {
+            kos_types::survival::protect_daemon();
+            exit_with(agent::run(agent::Args::parse()))
+        }
+        (Some("--store"), _) => cluster_node(store::Args::parse()),
+        (Some(rescue::MODE), _) => rescue::run(&rescue::Args::parse()),
+        (Some(migrate::MODE), _) => migrate::run(migrate::Args::parse()),
+        (Some(restore::MODE), _) => restore::run(&restore::Args::parse()),
+        (Some(gpu_memory::MODE), _) => {
+            detach();
+            exit_with(gpu_memory::run(&gpu_memory::Args::parse_from(&args[1..])))
+        }
+        _ => standalone_node(args),
     }
-    if args.get(1).is_some_and(|mode| mode == rescue::MODE) {
-        return rescue::run(&rescue::Args::parse());
+}
+
+fn cluster_node(args: store::Args) -> ExitCode {
+    detach();
+    if args.restart {
+        let code = store_supervisor::run();
+        kos_types::flush_log();
+        return code.unwrap_or_else(|e| exit_with(Err(Error::io("supervisor", &e))));
     }
-    if args.get(1).is_some_and(|mode| mode == migrate::MODE) {
-        return migrate::run(migrate::Args::parse());
-    }
-    if args.get(1).is_some_and(|mode| mode == restore::MODE) {
-        return restore::run(&restore::Args::parse());
-    }
-    if args.get(1).is_some_and(|mode| mode == gpu_memory::MODE) {
-        detach();
-        return exit_with(gpu_memory::run(&gpu_memory::Args::parse_from(&args[1..])));
-    }
-    let argv = args;
+    kos_types::start_overload_monitor();
+    exit_with(store::run(args))
+}
+
+fn standalone_node(argv: Vec<OsString>) -> ExitCode {
     let mut args = Args::parse();
     detach();
     // The supervisor passes its command line on, and the daemon resolves that again at each start.
