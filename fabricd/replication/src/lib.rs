@@ -46,7 +46,7 @@ pub use lineage::{Divergence, Lineage};
 pub use messages::{HEADER_BYTES, pack, unpack};
 pub use offline::OfflineReplica;
 pub use replica::{Replica, ReplicaConfig, ReplicaRole};
-pub use replica_db::ReplicaDb;
+pub use replica_db::{ReplicaDb, skip_static_destructors};
 pub use summary::{RECOVERY_TERMS, ReplicaSummary, are_rivals, newest};
 pub use sync_marker::SyncMarker;
 pub use upgrade::PendingUpgrade;

@@ -331,10 +331,13 @@ impl ReplicaDb {
     }
 }
 
-/// Makes the process exit without running the static destructors of `RocksDB`. The last of a replica's threads closes
-/// the database, and would abort the process if it did so after those destructors.
+/// Makes the process exit without running the static destructors of `RocksDB`. The last thread that uses a database
+/// closes it, and would abort the process if it did so after those destructors. Call this after opening a database.
+///
+/// # Panics
+/// If there is no memory for an exit handler.
 #[expect(unsafe_code, reason = "no safe wrapper registers an exit handler")]
-fn skip_static_destructors() {
+pub fn skip_static_destructors() {
     use std::ffi::{c_int, c_void};
     unsafe extern "C" {
         safe fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;

@@ -62,6 +62,7 @@ impl Primary {
         ignore_not_found(fs::remove_dir_all(dir.join(LOG_ARCHIVE)))
             .map_err(|e| Error::io("metadata: old logs", &e))?;
         let db = DB::open(&options(), dir).map_err(io("metadata: open"))?;
+        kos_replication::skip_static_destructors();
         // RocksDB may just have created the directory, and does not sync its entry.
         File::open(dir.join(".."))
             .and_then(|parent| parent.sync_all())
