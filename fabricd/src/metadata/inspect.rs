@@ -50,8 +50,9 @@ pub(crate) fn check_unused(data_dirs: &[PathBuf]) -> Result<()> {
             None if nth > 0 && dir.exists() => continue,
             _ => return Err(in_use("its metadata cannot be read")),
         };
-        // The fixed directories have the lowest inode numbers.
-        for first in [keys::inode(Ino(HOMES.0 + 1)), keys::snapshot(0)] {
+        // The fixed directories have the lowest inode numbers. A snapshot matters only if it keeps another inode.
+        let live = keys::inode(Ino(HOMES.0 + 1));
+        for (first, table_bytes) in [([keys::HISTORY, &live].concat(), 2), (live, 1)] {
             let mut across_prefixes = ReadOptions::default();
             across_prefixes.set_total_order_seek(true);
             let next = db
@@ -60,9 +61,9 @@ pub(crate) fn check_unused(data_dirs: &[PathBuf]) -> Result<()> {
                 .transpose();
             if next
                 .map_err(|e| Error::new(Kind::Io, e.to_string()))?
-                .is_some_and(|(key, _)| key[0] == first[0])
+                .is_some_and(|(key, _)| key.starts_with(&first[..table_bytes]))
             {
-                return Err(in_use("it holds files, jobs or snapshots"));
+                return Err(in_use("it holds files or jobs, or snapshots of them"));
             }
         }
     }

@@ -83,8 +83,13 @@ fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
     second.write("file", b"kept");
     assert!(matches!(try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files")));
     assert_eq!(second.read("file"), b"kept");
+    kos(&["snap", "create", "with-file"]);
+    second.expect(&["rm", "/kos/mem/file"]);
+    kos(&["sync"]);
+    assert!(matches!(try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files")));
     kos(&["down", "--wipe"]);
     kos(&["up"]);
+    kos(&["snap", "create", "empty"]);
     assert_eq!(try_kos(&["join", address, &"0".repeat(64)]).0, Some(1));
     assert_eq!(second.status()["health"], "ok", "a bad token changes nothing");
 
