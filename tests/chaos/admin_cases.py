@@ -305,8 +305,9 @@ def shard_mib(files: FileSteps, machine: int, disk: str) -> int:
     return int(files.site.expect(machine, f"du -sm {disk}/kosfs/shards").split()[0])
 
 
-@case(equal(6, disks=2))
+@case(Shape(((16384, 16384),) * 6))
 def both_disks_of_six_machines_are_used(files: FileSteps) -> None:
+    """On smaller disks, the metadata makes the first disk so much fuller that balancing moves its shards away."""
     files.shell("head -c 192M /dev/urandom >large; sync large")
     for machine in files.site.all:
         held = [shard_mib(files, machine, disk) for disk in files.site.disks[machine]]
