@@ -101,11 +101,7 @@ fn flush_failure_fails_only_the_jobs_of_users_who_wrote_the_file() {
     let spec = format!("writes = [{path:?}]\ncommand = ['/usr/bin/python3', '-c', {store:?}, {path:?}]\n");
     fs::write(jobs.dir.join("writer"), spec).expect("submitted");
     assert_ne!(jobs.wait("writer"), "0\n");
-    assert!(
-        jobs.status("writer", "reason").contains("may be incomplete"),
-        "{}",
-        jobs.read("writer", "status")
-    );
+    assert!(jobs.status("writer", "reason").contains("flush"), "{}", jobs.read("writer", "status"));
     fs::remove_file(path).expect("remove");
     drop(theirs);
     daemon.stop();
