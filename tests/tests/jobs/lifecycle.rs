@@ -100,7 +100,8 @@ fn flush_failure_fails_only_the_jobs_of_users_who_wrote_the_file() {
     let store = "import mmap, os, sys; mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)[:] = b'x' * (48 << 20)";
     let spec = format!("writes = [{path:?}]\ncommand = ['/usr/bin/python3', '-c', {store:?}, {path:?}]\n");
     fs::write(jobs.dir.join("writer"), spec).expect("submitted");
-    assert_ne!(jobs.wait("writer"), "0\n");
+    // In a cluster, each failed flush first tries for several seconds to make room.
+    assert_ne!(jobs.wait_at_most("writer", "240"), "0\n");
     assert!(jobs.status("writer", "reason").contains("flush"), "{}", jobs.read("writer", "status"));
     fs::remove_file(path).expect("remove");
     drop(theirs);
