@@ -169,7 +169,7 @@ fn check_same_membership(
         return Ok(());
     };
     Err(Failure::new(format!(
-        "{} already belongs to {difference}; to start it as it is, run `kos up`. To join anew, first run `kos down \
+        "{} already belongs to {difference}; to start it as it is, run `kos up`. To join again, first run `kos down \
          --wipe`, which deletes the data directory",
         data_dir.path.display()
     )))

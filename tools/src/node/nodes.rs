@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node that is about to execute itself anew, as it does shortly after joining, loses a signal. A node that is already
+/// A node that is about to restart itself, as it does shortly after joining, loses a signal. A node that is already
 /// stopping ignores further signals.
 const SIGNAL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);

@@ -65,7 +65,7 @@ pub fn machines_named(status: &Value, name: &str) -> Vec<String> {
     let mut nodes: Vec<_> = list(status, "nodes")
         .filter(|node| node_name(node) == name || node_name(node) == format!("node-{name}") || has_host(node))
         .collect();
-    // The first node of `kos up --nodes` stands for its machine.
+    // With `kos up --nodes`, the main node stands for its machine.
     nodes.dedup_by_key(|node| {
         node["addr"].as_str().and_then(|addr| addr.rsplit_once(':')).map(|(ip, _)| ip.to_owned())
     });
