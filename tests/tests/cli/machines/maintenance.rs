@@ -96,7 +96,7 @@ fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
     kos(&["join", address, token]);
     let disks_in_use = || try_kos(&["disk"]).1.lines().filter(|line| line.ends_with(" up")).count();
     wait_for("both disks", || disks_in_use() == 2);
-    assert_eq!(second.status()["nodes"][1]["rack"], "R3");
+    wait_for("the leader's first poll", || second.status()["nodes"][1]["rack"] == "R3");
     configure("\"/var/lib/b\", \"/var/lib/c\"");
     assert!(kos(&["up"]).contains("kos disk add /var/lib/c"));
     assert!(try_kos(&["doctor"]).1.contains("kos disk add /var/lib/c"));
