@@ -115,8 +115,9 @@ conclude = printf '%s\n' 6.18 "$$(uname -r)" | sort -CV || echo "make: some test
 test: test-begin
 	@$(call steps,1,$(FAST_STEPS)); $(conclude)
 
+# The steps that `make test` covers least come first, so that their failures show early.
 test-full: test-full-deps test-begin
-	@$(call steps,1,$(SERIAL_STEPS)); $(call steps,2,$(CHAOS_STEPS)); $(call steps,2,$(SCRIPT_STEPS)); $(conclude)
+	@$(call steps,2,$(SCRIPT_STEPS)); $(call steps,2,$(CHAOS_STEPS)); $(call steps,1,$(SERIAL_STEPS)); $(conclude)
 
 # No test runs unless the checks and the build succeed.
 test-begin: test-deps rocksdb
