@@ -52,6 +52,7 @@ soak-size:
 	@$(STEP) size $(MACHINES) benches/cluster/size.py
 
 soak-page-cache:
+	@$(STEP) page-locks env KOS_ROUNDS=400 KOS_SEED=$$RANDOM $(TEST) --lib page_cache::random
 	@$(STEP) page-cache env KOS_RUNS=200 KOS_CACHED_MIB=4096 $(TEST) --test socket --test-threads 1 page_cache::
 	@$(STEP) old-kernel-chaos env KOS_NO_DIRECT_MMAP=1 $(CHAOS) --minutes 10
 	@$(STEP) old-kernel-suites env KOS_NO_DIRECT_MMAP=1 tests/suites/run.sh two-mounts

@@ -52,8 +52,8 @@ ADMINISTRATION := $(MACHINES) tests/chaos/administration.py
 GUEST := tests/platforms/guest.sh
 # Runs the filesystem and job tests on a cluster, except those in standalone-tests.txt. $(1) are more options.
 on_cluster = env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs $(1) -E 'all() $(foreach name,$(shell grep '^ ' tests/standalone-tests.txt),- test(=$(name)))'
-# Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
-BACKEND_TESTS := tests:: --skip ::tests:: --skip sync_and_syncfs_flush
+# Selects the top-level `tests` module of each library, without its simulation. No other unit tests depend on the FUSE backend.
+BACKEND_TESTS := tests:: --skip ::tests:: --skip page_cache:: --skip sync_and_syncfs_flush
 
 # The command of each step.
 step.format = cargo fmt --all --check

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use kos_types::Ino;
+use kos_types::lease::Span;
 
 /// How the kernel is to treat an open file.
 #[derive(Debug, Clone)]
@@ -48,44 +49,23 @@ pub(crate) fn no_passthrough(_: &File) -> io::Result<Backing> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Receives the ID of a thread whose invalidation has not ended yet, and decides whether to keep waiting for it.
-pub(crate) type Watch<'a> = &'a dyn Fn(u32) -> ControlFlow<()>;
+/// Returns whether an invalidation is blocked in the kernel right now, by a locked page or a write-back. Elapsed time
+/// cannot tell that, because an overloaded machine delays any thread.
+pub(crate) type IsBlocked<'a> = &'a dyn Fn() -> bool;
+
+/// Decides whether to keep waiting for an invalidation that has not ended yet.
+pub(crate) type Watch<'a> = &'a dyn Fn(IsBlocked<'_>) -> ControlFlow<()>;
 
 /// Whether an invalidation's [`Watch`] has ended the wait. The invalidation then finishes in the background.
 pub(crate) fn is_left_running(result: &io::Result<()>) -> bool {
     result.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::ECANCELED))
 }
 
-/// Invalidates what the kernel has cached for a mount.
+/// Invalidates the names and attributes that the kernel has cached for a mount.
 ///
 /// An invalidation may block until pending FUSE requests are answered. To avoid a deadlock, do not call these
 /// methods on a thread that serves requests. Do not hold a lock that a request may need, either.
-pub(crate) trait KernelCache: Send + Sync {
-    /// Writes back and invalidates all cached pages of a file. Succeeds if the kernel has not cached the
-    /// inode.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the notification.
-    fn invalidate_pages(&self, file: Ino) -> io::Result<()> {
-        self.invalidate_range(file, 0, 0)
-    }
-
-    /// Writes back and invalidates `len` cached bytes from offset `off`. A `len` of 0 means to the end of the
-    /// file.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the notification.
-    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
-        self.invalidate_watched(file, off, len, None)
-    }
-
-    /// Like `invalidate_range`. While the invalidation lasts, regularly calls `watch` with the ID of the thread that
-    /// performs it.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the notification, and with `ECANCELED` if `watch` ends the wait.
-    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()>;
-
+pub(crate) trait MetadataCache: Send + Sync {
     /// Invalidates a cached name. The call waits for the kernel's lock on the directory. With `expire_only`,
     /// the kernel revalidates the name at its next use. Otherwise the kernel treats the name as deleted.
     ///
@@ -98,6 +78,15 @@ pub(crate) trait KernelCache: Send + Sync {
     /// # Errors
     /// Fails if the kernel rejects the notification.
     fn invalidate_attributes(&self, file: Ino) -> io::Result<()>;
+}
+
+/// Adds the notifications about file contents, to which the same rules apply. Only `KernelCaches` sends them.
+pub(crate) trait KernelCache: MetadataCache {
+    /// Writes back and drops the cached pages of a span, in ascending order. While that lasts, regularly calls `watch`.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the notification, and with `ECANCELED` if `watch` ends the wait.
+    fn invalidate_pages(&self, file: Ino, span: Span, watch: Watch<'_>) -> io::Result<()>;
 
     /// Raises the kernel's cached file size to at least `size`, which must be nonzero. Cached pages are
     /// unchanged.

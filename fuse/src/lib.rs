@@ -41,6 +41,7 @@ mod settings;
 pub mod supervisor;
 #[cfg(test)]
 mod tests;
+mod thread_state;
 mod waiting;
 
 pub use arena::LAYOUT;

@@ -29,7 +29,7 @@ pub(crate) fn run_parallel<T: Copy + Send + Sync + 'static>(
     let mut threads = 0;
     loop {
         let waiting = work.0.len().saturating_sub(work.1.load(Ordering::Relaxed));
-        if waiting == 0 || Instant::now() >= until {
+        if waiting == 0 || threads > 0 && Instant::now() >= until {
             return unfinished.into_values().collect();
         }
         let more = waiting.min(THREADS_AT_ONCE).min(THREADS_MAX - threads);

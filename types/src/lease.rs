@@ -79,13 +79,6 @@ impl Span {
         Self { start: off / STRIPE * STRIPE, end }
     }
 
-    /// Whether the range is at most one stripe long. A stripe is the smallest unit of file data that can be
-    /// leased.
-    #[must_use]
-    pub const fn is_one_stripe(self) -> bool {
-        self.end - self.start <= STRIPE_BYTES_MAX as u64
-    }
-
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {
         self.start < other.end && other.start < self.end
@@ -315,49 +308,26 @@ pub enum ToClient {
     },
 }
 
-/// Describes which page-cache pages a FUSE request ties up while it waits for leases. The kernel does not
-/// release these pages until the mount answers the request.
-///
-/// This matters when the leader asks for a lease back. The mount must first invalidate the cached pages, and
-/// cannot do so while they are tied up.
+/// How a FUSE request that waits for leases keeps the mount from invalidating pages, and so from returning a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldPages {
-    /// The request ties up no page-cache pages, so it cannot keep the mount from giving a lease back.
+    /// Invalidations need not wait for the request.
     Nothing,
-    /// The request ties up the pages of this range: the kernel cannot evict them until the request is
-    /// answered. The whole range is within one lease.
+    /// The request is a cached write, which may keep pages of this range locked until its reply.
     Pages(Span),
-    /// The request is a write to this range. The kernel cannot evict the range's cached pages until the
-    /// request is answered. Programs can still read most of those pages in the meantime.
-    Written(Span),
-    /// The request keeps cached pages from being evicted, and needs several leases to cover their range.
-    ///
-    /// This could cause a deadlock: two mounts could each hold some of the leases and wait for the rest. The
-    /// request therefore fails if it keeps its mount from giving a lease back.
-    AcrossLeases(Span),
-    /// The request sets the file's size. The kernel writes back none of the file's dirty pages until the
-    /// request is answered. Like an `AcrossLeases` request, it fails if it blocks the return of a lease.
+    /// The request sets the file's size. The kernel writes back none of the file's dirty pages until the reply. Two
+    /// mounts could each hold some of its leases and wait for the rest, so the request fails if it blocks a recall.
     WriteBack,
 }
 
 impl HeldPages {
-    /// Whether the request ties up any page-cache page in the given byte range.
+    /// Whether the request can block the invalidation of a byte range.
     #[must_use]
     pub const fn overlaps(self, span: Span) -> bool {
         match self {
-            Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) => own.overlaps(span),
+            Self::Pages(own) => own.overlaps(span),
             Self::WriteBack => true,
             Self::Nothing => false,
-        }
-    }
-
-    /// Returns the byte range that programs cannot read until this request is answered. Returns `None` if the
-    /// request blocks no reads.
-    #[must_use]
-    pub const fn unreadable(self) -> Option<Span> {
-        match self {
-            Self::Pages(own) | Self::AcrossLeases(own) => Some(own),
-            Self::Written(_) | Self::WriteBack | Self::Nothing => None,
         }
     }
 }
@@ -396,8 +366,7 @@ pub trait Leases: Send + Sync {
     /// A recall is the leader's demand to give a lease back. It cannot finish while a waiting request ties up
     /// page-cache pages in `span`. Each such request is handled as follows:
     /// - If the mount still has all the leases that the request needs, the request runs.
-    /// - If a lease is missing, the request does not run. It fails if it holds [`HeldPages::AcrossLeases`] or
-    ///   [`HeldPages::WriteBack`].
+    /// - If a lease is missing, the request does not run. It fails if it holds [`HeldPages::WriteBack`].
     /// - If the mount has no valid session, the request keeps waiting.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
 
@@ -407,10 +376,6 @@ pub trait Leases: Send + Sync {
     /// Fails the requests that set a file's size, because the cleanup after a lost session is waiting for the
     /// write-back that they block. This applies to further requests until that cleanup has finished.
     fn unblock_write_back(&self, ino: Ino);
-
-    /// Returns the byte ranges of a file in which waiting FUSE requests tie up page-cache pages. Those pages
-    /// can be neither read nor evicted until the requests are answered.
-    fn pages_held(&self, ino: Ino) -> Vec<Span>;
 
     /// Whether the mount holds this lease now, and the leader is not recalling it.
     fn holds(&self, want: &LeaseSpec) -> bool;

@@ -177,7 +177,7 @@ impl Drop for RequestLeaseGuard {
 impl Leases for LeaseClient {
     fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback) {
         if let [want] = wants
-            && let Some(guard) = self.shared.busy.join(now(), want, holds)
+            && let Some(guard) = self.shared.busy.join(now(), want)
         {
             return run(Ok(guard));
         }
@@ -216,11 +216,6 @@ impl Leases for LeaseClient {
 
     fn unblock_write_back(&self, ino: Ino) {
         self.shared.step(LeaseInput::UnblockWriteBack { ino });
-    }
-
-    fn pages_held(&self, ino: Ino) -> Vec<Span> {
-        let alone = lock(&self.shared.state).client.locked_pages(ino);
-        [alone, self.shared.busy.locked_pages(ino)].concat()
     }
 
     fn holds(&self, want: &LeaseSpec) -> bool {

@@ -31,7 +31,7 @@ use self::convert::{
     value, written,
 };
 use super::requests::{RequestContext, RequestHandler, WriteArgs, kind_of_mode};
-use super::{BACKGROUND_MAX, CLIENT_BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, WRITE_BYTES_MAX};
+use super::{BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, WRITE_BYTES_MAX};
 use crate::fs::{Fs, is_privileged};
 
 /// The FUSE features to request. All are optional: the mount still works if the kernel lacks some of them.
@@ -118,10 +118,9 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
             );
         }
         self.0.fs.passthrough.store(passthrough, Ordering::Relaxed);
-        let background_max = if self.0.fs.is_client_mount { CLIENT_BACKGROUND_MAX } else { BACKGROUND_MAX };
         // If the limits are rejected, the kernel's defaults apply.
         if config.set_max_write(WRITE_BYTES_MAX).is_err()
-            || config.set_max_background(background_max).is_err()
+            || config.set_max_background(BACKGROUND_MAX).is_err()
             || config.set_congestion_threshold(CONGESTION_THRESHOLD).is_err()
         {
             kos_types::log!("kos-fuse: the kernel rejected the request size limits; using its defaults");

@@ -10,7 +10,7 @@ mod fuser;
 mod native;
 mod protocol;
 mod read_buffer;
-mod requests;
+pub(crate) mod requests;
 
 use std::collections::HashMap;
 use std::fs;
@@ -35,12 +35,10 @@ pub(crate) const WRITE_BYTES_MAX: u32 = (1 << 20) + 4096;
 /// The maximum read size. The stripe size is a multiple of it, so that readahead requests line up with
 /// stripes.
 pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
-/// The maximum number of background requests, such as readahead, that the kernel may have in flight.
-const BACKGROUND_MAX: u16 = 64;
-/// The same limit for a client mount. It must exceed the 1,024 requests that can wait for leases. Otherwise
-/// waiting reads could take every slot, and the kernel would hold back further requests whose pages it has already
-/// locked. After a lost session, the mount would then wait forever to invalidate those pages.
-const CLIENT_BACKGROUND_MAX: u16 = 2048;
+/// The maximum number of background requests, such as readahead, that the kernel may have in flight. It must exceed the
+/// 1,024 requests that can wait for leases. Otherwise waiting reads could take every slot, and the kernel would hold back
+/// write-backs, and reads whose pages it has already locked. An invalidation would wait for both.
+const BACKGROUND_MAX: u16 = 2048;
 /// The kernel stops speculative readahead while this many background requests are in flight.
 const CONGESTION_THRESHOLD: u16 = 48;
 

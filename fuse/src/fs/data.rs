@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kos_types::lease::Span;
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, SetAttr, Source, limits};
 
 use super::domain::{InodeDomain, virtual_inode_error};
@@ -10,7 +11,7 @@ use super::{Allocate, Fs, SUID_SGID, is_privileged};
 use crate::arena::exactly_once;
 use crate::control::WriteControl;
 use crate::file::{IoMode, ReadData};
-use crate::leases::{KernelNotification, WHOLE};
+use crate::leases::KernelNotification;
 
 const CAPABILITY: &[u8] = b"security.capability";
 
@@ -113,7 +114,7 @@ impl<F: Fabric> Fs<F> {
         InodeDomain::of(ino).check_stored()?;
         // Cached pages could be written without a page fault, at which the quota is checked.
         let drop_pages =
-            || self.leases.notify_then(ino, KernelNotification::Invalidate(WHOLE), Box::new(|| ()));
+            || self.leases.notify_then(ino, KernelNotification::Invalidate(Span::ALL), Box::new(|| ()));
         let write = || self.files.write_mapped(ino, off, data, drop_pages);
         let stored = self.check_write_back(ino).and_then(|()| self.change_bytes(ino, kill_suidgid, write));
         // The kernel drops the pages even if the write fails, so a failure means lost data.

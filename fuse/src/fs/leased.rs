@@ -9,7 +9,10 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::{Fs, InodeDomain};
 use crate::file::REQUEST_TIMEOUT;
-use crate::leases::{AccessedRange, OffsetLen, SoleMountGuard, to_pages, to_span, whole_file};
+use crate::leases::{
+    Holder, KernelNotification, OffsetLen, PageLock, SoleMountGuard, covered_pages, to_pages, to_span,
+    whole_file,
+};
 
 /// Maximum number of inodes that one directory listing leases at once.
 pub(crate) const LISTED_MAX: usize = 32;
@@ -32,15 +35,8 @@ impl<F: Fabric> Fs<F> {
         self.leases.client.get().and_then(Weak::upgrade)
     }
 
-    /// Returns the ranges of a file whose pages the kernel has locked for pending reads, or may have locked for a write.
-    pub(super) fn locked_pages(&self, ino: Ino) -> Vec<Span> {
-        let read = self.lease_client().into_iter().flat_map(|leases| leases.pages_held(ino));
-        read.chain(self.leases.cached_writers.waiting_page(ino)).collect()
-    }
-
-    /// Whether [`Self::locked_pages`] includes any part of a range.
-    pub(super) fn has_locked_pages(&self, ino: Ino, span: Span) -> bool {
-        self.locked_pages(ino).iter().any(|pages| pages.overlaps(span))
+    pub(super) fn is_stopping(&self) -> bool {
+        self.leases.client.get().is_some_and(|client| client.strong_count() == 0)
     }
 
     /// Waits for all requests that started without leases to finish. Called when a second mount joins.
@@ -80,12 +76,12 @@ impl<F: Fabric> Fs<F> {
 
     /// Acquires the given leases and then calls `run`, for a request that may use the page cache.
     /// - `holds` describes the pages that the kernel keeps locked while the request waits.
-    /// - `range` is the byte range that the request may add to the page cache.
+    /// - `filled` is the pages that the request has put into the page cache.
     pub(crate) fn acquire_holding_pages(
         self: &Arc<Self>,
         mut wants: Vec<LeaseSpec>,
         holds: HeldPages,
-        range: Option<OffsetLen>,
+        filled: Option<Span>,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
@@ -107,13 +103,13 @@ impl<F: Fabric> Fs<F> {
                 // while the request waited. If a file has buffered writes from that session, the request now
                 // needs an exclusive lease on the whole file.
                 if fs.widen_for_suspended(&mut leased) {
-                    fs.acquire_holding_pages(leased, holds, range, run);
+                    fs.acquire_holding_pages(leased, holds, filled, run);
                 } else {
                     run(&fs, fs.resolve_suspended(&leased));
                 }
                 if let Some(ino) = admitted {
                     fs.files.forget_size(ino);
-                    fs.leases.pages.admitted_request_done(ino, range);
+                    fs.leases.admissions.finished(ino, filled);
                 }
                 // Stop using the leases. The result says whether the session stayed valid during the request,
                 // and can be ignored. If the session was lost, a separate cleanup handles the buffered writes
@@ -180,30 +176,63 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn with_lease_for_read(
         self: &Arc<Self>,
         ino: Ino,
-        touched: AccessedRange,
+        range: OffsetLen,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        let pages = touched.locks_pages.then(|| to_span(touched.range));
-        let mode = self.leases.begin_fill(ino, pages);
-        let want = self.range_lease(ino, touched.range, mode);
-        // Tell the lease client which pages the kernel has locked for this read. If the pages span several
-        // stripes, the read may be failed to break a deadlock. That is safe, because the kernel then retries
-        // one page at a time.
-        let holds = match want.span {
-            _ if !touched.locks_pages => HeldPages::Nothing,
-            span if span == Span::ALL || span.is_one_stripe() => HeldPages::Pages(to_span(touched.range)),
-            _ => HeldPages::AcrossLeases(to_span(touched.range)),
-        };
-        self.acquire_holding_pages(vec![want], holds, Some(touched.range), move |fs, leased| {
-            fs.leases.end_fill(ino, pages, mode);
+        if let Some(_sole_mount) = self.sole_mount() {
+            return run(self, Ok(()));
+        }
+        let mode = self.leases.page_fill_mode(ino);
+        self.acquire(vec![self.range_lease(ino, range, mode)], move |fs, leased| {
             // Start over if the file was opened for writing while this read waited. A shared lease is then
             // not enough: reading such a file into the page cache needs an exclusive lease.
             if leased.is_ok() && mode == Mode::Shared && fs.leases.is_writable(ino) {
-                return fs.with_lease_for_read(ino, touched, run);
+                return fs.with_lease_for_read(ino, range, run);
             }
             run(fs, leased);
+        });
+    }
+
+    /// Like [`Self::with_lease_for_read`], for a read whose pages the kernel has locked. `run` must send the reply.
+    pub(crate) fn with_lease_for_fill(
+        self: &Arc<Self>,
+        ino: Ino,
+        range: OffsetLen,
+        run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
+    ) where
+        F: 'static,
+    {
+        if self.leases.locked_pages.refuses_read_ahead(range.1) {
+            return run(self, Err(Error::new(Kind::Busy, "read: too much read-ahead is waiting")));
+        }
+        self.try_fill(
+            (ino, range),
+            self.leases.locked_pages.lock(ino, to_span(range), Holder::WaitingRead),
+            run,
+        );
+    }
+
+    fn try_fill(
+        self: &Arc<Self>,
+        (ino, range): (Ino, OffsetLen),
+        mut lock: PageLock,
+        run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
+    ) where
+        F: 'static,
+    {
+        self.with_lease_for_read(ino, range, move |fs, leased| {
+            if leased.is_err() {
+                lock.fail_read();
+            } else if !lock.try_start_read() {
+                let fs = Arc::clone(fs);
+                return lock.after_writes(move |lock| fs.try_fill((ino, range), lock, run));
+            }
+            run(fs, leased);
+            if lock.release() {
+                fs.leases.notify_then(ino, KernelNotification::Invalidate(to_span(range)), Box::new(|| ()));
+            }
         });
     }
 
@@ -219,6 +248,9 @@ impl<F: Fabric> Fs<F> {
     ) where
         F: 'static,
     {
+        if let Some(_sole_mount) = self.sole_mount() {
+            return run(self, Ok(()));
+        }
         self.try_lease_for_write(ino, (at, len), range, TRIES, run);
     }
 
@@ -272,15 +304,11 @@ impl<F: Fabric> Fs<F> {
         // Record which pages the kernel keeps locked while this write waits for its lease. There are none if
         // the file bypasses the page cache.
         let holds = if self.leases.cached_writers.contains(ino) {
-            self.leases.cached_writers.set_waiting_write(ino, Some(to_span(range).end));
-            HeldPages::Written(to_pages(to_span(range)))
+            HeldPages::Pages(to_pages(to_span(range)))
         } else {
             HeldPages::Nothing
         };
-        self.acquire_holding_pages(vec![want], holds, Some(range), move |fs, leased| {
-            if holds != HeldPages::Nothing {
-                fs.leases.cached_writers.set_waiting_write(ino, None);
-            }
+        self.acquire_holding_pages(vec![want], holds, covered_pages(to_span(range)), move |fs, leased| {
             match leased.and_then(|()| fs.lease_covers_write(&want, at, len)) {
                 Ok(false) => fs.try_lease_for_write(ino, (at, len), range, tries.saturating_sub(1), run),
                 other => run(fs, other.map(drop)),

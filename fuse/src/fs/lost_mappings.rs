@@ -4,11 +4,11 @@
 //! files that such a process has mapped, or could map. A page fault through a revoked handle fails, which
 //! raises `SIGBUS`, and the file's dirty pages are discarded until those handles are closed.
 
+use kos_types::lease::Span;
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
 use crate::leases::KernelNotification;
-use crate::leases::WHOLE;
 
 fn revoked() -> Error {
     Error::new(Kind::Io, "a process that maps the file has lost a lock")
@@ -42,7 +42,7 @@ impl<F: Fabric> Fs<F> {
             return Ok(());
         }
         // The kernel keeps a page whose write-back has failed, and would show the discarded bytes.
-        self.leases.notify_then(ino, KernelNotification::Invalidate(WHOLE), Box::new(|| ()));
+        self.leases.notify_then(ino, KernelNotification::Invalidate(Span::ALL), Box::new(|| ()));
         Err(revoked())
     }
 }

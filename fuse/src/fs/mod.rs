@@ -7,11 +7,13 @@
 //! Each of these submodules adds one group of methods to `Fs`:
 //! - POSIX operations: `names`, `listing`, `attributes`, `xattrs`, `open`, `data` and `sync`.
 //! - Coherence between mounts: `leased`, `cached_names`, `deferred`, `kernel_ttls`, `recall` and `relaxed`.
+//! - The kernel's page cache: `page_cache`, `invalidation` and `cache_threads`.
 //! - Recovery: `reclaim` after a lost session, `recover` after a crash, and `hand_over` for an upgrade.
 //! - Reused inode numbers: `snapshots`.
 //! - Sealed files and jobs: `seal`, `seal_batch`, `job_submit`, `job_rejected` and `job_files`.
 
 mod attributes;
+mod cache_threads;
 mod cached_names;
 mod caller;
 mod data;
@@ -19,6 +21,7 @@ mod deferred;
 mod domain;
 mod hand_over;
 mod handles;
+mod invalidation;
 mod job_files;
 mod job_rejected;
 mod job_submit;
@@ -53,12 +56,14 @@ use std::time::Duration;
 use kos_types::xattr::USAGE;
 use kos_types::{Attr, Fabric, FileKind, Ino, ROOT, Result, SpaceUsage};
 
+pub(crate) use self::cache_threads::CacheThreads;
 pub(crate) use self::cached_names::LookupOutcome;
 pub(crate) use self::caller::Caller;
 pub(crate) use self::domain::InodeDomain;
 use self::handles::Handles;
+pub(crate) use self::invalidation::{Cause, KernelCaches};
 pub(crate) use self::job_files::parse_command as parse_job_command;
-pub(crate) use self::recall::{CacheThreads, MountCache, TrackedCaches};
+pub(crate) use self::recall::MountCache;
 pub(crate) use self::reclaim::{ATTEMPTS_MAX, FENCE_RETRY_DELAY, should_retry};
 pub(crate) use self::sync::{SyncCall, SyncOutcome};
 use crate::arena::{Arena, BufferPool, KernelInodes, exactly_once};

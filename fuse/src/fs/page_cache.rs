@@ -1,8 +1,7 @@
 //! Keeps the kernel's page cache coherent at opens, reads and writes. docs/design/page-cache.md gives the reasons.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash as _, Hasher as _};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kos_types::lease::{Mode, Span};
@@ -14,16 +13,13 @@ use super::handles::StoredHandle;
 use crate::arena::{KernelFile, PageBasis};
 use crate::file::{self, IoMode, ReadData};
 use crate::leases::{
-    AfterNotify, DropPlan, KernelNotification, OffsetLen, QUICK_BYTES, WHOLE, to_range, to_span, whole_file,
+    DropPlan, Holder, KernelNotification, OffsetLen, PageLock, QUICK_BYTES, hull, to_span, whole_file,
 };
 
 /// A file whose mtime is this close to the present is probably still being written.
 const QUIET_SECONDS: u64 = 5;
 /// The pages of a larger file do not outlast its leases, because each open would have to fetch many extents.
 const HASHED_BYTES_MAX: u64 = 64 << 20;
-/// The longest time for which a write that may have locked a page waits for its invalidations. An overload
-/// extends it.
-const REPAIR_WAIT: Duration = Duration::from_secs(1);
 /// The time for the kernel to process a short read. An earlier invalidation would make it ignore the smaller size.
 const SHORT_READ_WAIT: Duration = Duration::from_millis(20);
 
@@ -213,13 +209,21 @@ impl<F: Fabric> Fs<F> {
         self.handles.file(handle).is_some_and(|opened| opened.io_mode != IoMode::Cached)
     }
 
-    /// Whether a write must wait for the write-back of mapped pages, which would otherwise overwrite it. Kernels that
-    /// can map direct descriptors see to that themselves.
-    pub(crate) fn needs_write_back(&self, ino: Ino, handle: u64) -> bool {
-        !self.maps_direct.load(Ordering::Relaxed)
-            && self.leases.cached_writers.contains(ino)
-            && self.leases.may_have_dirty_pages(ino)
-            && self.is_direct(handle)
+    /// Keeps reads from filling the pages of a write until the returned lock is dropped. Also returns the pages that
+    /// must be dropped before the write, because they would lack it, or would overwrite it when they are written back.
+    pub(crate) fn begin_write(&self, (ino, handle): (Ino, u64), bytes: Span) -> (PageLock, Option<Span>) {
+        let is_direct = self.is_direct(handle);
+        let holder = if is_direct { Holder::DirectWrite } else { Holder::CachedWrite };
+        let lock = self.leases.locked_pages.lock(ino, bytes, holder);
+        // Ask the table first. A read that has left it has recorded its pages.
+        let being_read = lock.being_read();
+        let filled = if is_direct {
+            self.files.is_cached(ino).then_some(bytes)
+        } else {
+            self.leases.cached_writers.written(ino, bytes)
+        };
+        let outdated = being_read.into_iter().chain(filled).reduce(hull);
+        (lock, outdated.filter(|_| self.leases.client.get().is_some()))
     }
 
     /// Calls `reply` once no cached page lacks a write that was just buffered. The kernel asked for the range
@@ -236,58 +240,12 @@ impl<F: Fabric> Fs<F> {
             file.may_reach(off + len);
             if is_direct { file.mark_stale() } else { file.fill(handle, len) }
         });
-        if is_direct && self.files.is_cached(ino) && self.leases.client.get().is_some() {
-            self.leases.notify_then(ino, KernelNotification::Invalidate((at, len)), Box::new(reply));
-        } else if !is_direct
-            && let Some(suspect) = self.leases.cached_writers.written(ino, to_span((off, len)))
-        {
-            self.repair_cached_write(ino, (to_span((off, len)), suspect), Box::new(reply));
+        // `begin_write` could not know where an append would land.
+        if at != off && is_direct && self.files.is_cached(ino) && self.leases.client.get().is_some() {
+            self.leases.notify_then(ino, KernelNotification::Invalidate(to_span((at, len))), Box::new(reply));
         } else {
             reply();
         }
-    }
-
-    /// Drops the pages that may lack a cached write. If the write covers only a part of its last page, it may have that
-    /// page locked. The page then holds no data, and the reply does not wait for it.
-    fn repair_cached_write(&self, ino: Ino, (written, suspect): (Span, Span), reply: AfterNotify) {
-        let page = rustix::param::page_size() as u64;
-        let last_page = (written.end - 1) / page * page;
-        let is_partial = written.start > last_page || written.end < last_page + page;
-        let others = if is_partial { Span { end: suspect.end.min(last_page), ..suspect } } else { suspect };
-        if others == suspect {
-            return self.leases.notify_then(ino, KernelNotification::Invalidate(to_range(others)), reply);
-        }
-        let (reply, notifications) =
-            (Arc::new(Mutex::new(Some(reply))), Arc::clone(&self.leases.notifications));
-        let take_reply = move || lock(&reply).take();
-        let take_late_reply = take_reply.clone();
-        let reply_late = move || {
-            let Some(reply) = take_late_reply() else { return };
-            kos_types::log!(
-                "kos-fuse: the page cache of inode {} was not updated in time after a write, so reads may \
-                 briefly return stale data",
-                ino.0
-            );
-            reply();
-        };
-        let reply_once = move || take_reply().into_iter().for_each(|reply| reply());
-        // A read may have locked another page while it waits for a recall, which in turn waits for the last page.
-        notifications.after(REPAIR_WAIT * overload_factor(), Box::new(reply_late));
-        let drop_last_page = move || {
-            notifications.send_then(
-                ino,
-                KernelNotification::InvalidateOwnPage(last_page),
-                Box::new(reply_once),
-            );
-        };
-        if others.start >= others.end {
-            return drop_last_page();
-        }
-        self.leases.notify_then(
-            ino,
-            KernelNotification::Invalidate(to_range(others)),
-            Box::new(drop_last_page),
-        );
     }
 
     /// Drops appended data that the kernel has cached at the wrong offset. `range` is where the kernel cached it.
@@ -296,7 +254,7 @@ impl<F: Fabric> Fs<F> {
     /// replies to the write.
     pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, range: OffsetLen) {
         if self.files.is_cached(ino) {
-            self.leases.notify_then(ino, KernelNotification::Invalidate(range), Box::new(|| ()));
+            self.leases.notify_then(ino, KernelNotification::Invalidate(to_span(range)), Box::new(|| ()));
         }
     }
 
@@ -316,7 +274,7 @@ impl<F: Fabric> Fs<F> {
         let fs = Arc::clone(self);
         let enlarge =
             move || fs.leases.notify_then(ino, KernelNotification::ExtendSize(size), Box::new(then));
-        self.leases.notify_then(ino, KernelNotification::Invalidate(WHOLE), Box::new(enlarge));
+        self.leases.notify_then(ino, KernelNotification::Invalidate(Span::ALL), Box::new(enlarge));
     }
 
     /// Whether a read into the page cache, which has found `found` of `wanted` bytes, is read-ahead that runs past the

@@ -1,13 +1,11 @@
 //! Handles lease recalls by committing buffers and invalidating caches.
 //!
-//! This runs on the lease client's threads and on [`CacheThreads`]. It must never run on a thread that serves
+//! This runs on the lease client's threads. It must never run on a thread that serves
 //! FUSE requests, because an invalidation may wait for requests to be served.
 
 use std::collections::HashSet;
-use std::io;
-use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::fabric::DeferredScope;
@@ -15,13 +13,9 @@ use kos_types::lease::{GrantId, Lane, LeasedCache, Mode, Span, TREE};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
-use super::relaxed::FileVersions;
+use super::invalidation::{Cause, KernelCaches, log_failure};
 use crate::arena::KernelFile;
-use crate::kernel_cache::{KernelCache, Watch, is_left_running};
-use crate::leases::{
-    Notifications, invalidate_all_unlocked, invalidate_if_unlocked, invalidate_unlocked, to_range, to_span,
-    when_blocked,
-};
+use crate::parallel::run_parallel;
 
 /// The delay between flush attempts during a recall.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -29,10 +23,11 @@ const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// space, for example. After this time, the buffered writes are discarded, because another mount is waiting
 /// for the lease.
 const FLUSH_RETRY_LIMIT: Duration = Duration::from_secs(8);
-/// How long the write-back after a lost session must be blocked before the mount interrupts a truncation of the file.
-const INTERRUPT_AFTER: Duration = Duration::from_millis(250);
+/// After a session's expiry, further threads are started for this long while invalidations are blocked. The pages must be
+/// gone before the leader gives the leases to another mount.
+const EXPIRY_LIMIT: Duration = Duration::from_millis(300);
 
-/// A large file's pages are dropped in pieces of this size, so that a locked page holds up only its own piece.
+/// A large file's pages are dropped in pieces of this size, so that the work can stop when the session is valid again.
 const PIECE_BYTES: u64 = 16 << 20;
 /// A larger file has larger pieces.
 const PIECES_MAX: u64 = 16_384;
@@ -41,7 +36,7 @@ const PIECES_MAX: u64 = 16_384;
 /// invalidate caches.
 pub(crate) struct MountCache<F> {
     pub(crate) fs: Arc<Fs<F>>,
-    pub(crate) kernel: Arc<dyn KernelCache>,
+    pub(crate) caches: Arc<KernelCaches<F>>,
 }
 
 /// Whether to give up on a failing flush during a lease recall, and discard the file's buffered writes.
@@ -55,17 +50,6 @@ pub(crate) struct MountCache<F> {
 fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool {
     let is_outage = matches!(error, Kind::Io | Kind::TimedOut | Kind::Busy);
     waited > FLUSH_RETRY_LIMIT && !(is_outage && can_await_fence)
-}
-
-fn log_invalidation_error(ino: Ino, dropped: io::Result<()>) {
-    if !is_left_running(&dropped)
-        && let Err(e) = dropped
-    {
-        kos_types::log!(
-            "kos-fuse: cannot invalidate the page cache of inode {}, so reads may return stale data: {e}",
-            ino.0
-        );
-    }
 }
 
 impl<F: Fabric> MountCache<F> {
@@ -96,7 +80,7 @@ impl<F: Fabric> MountCache<F> {
                 return;
             }
 
-            if should_discard(e.kind(), start.elapsed(), self.fs.is_client_mount && !self.is_stopping()) {
+            if should_discard(e.kind(), start.elapsed(), self.fs.is_client_mount && !self.fs.is_stopping()) {
                 let why = Error::new(e.kind(), format!("{e}; another mount was waiting for the file"));
                 return self.fs.files.discard(ino, &why);
             }
@@ -104,15 +88,12 @@ impl<F: Fabric> MountCache<F> {
         }
     }
 
-    fn is_stopping(&self) -> bool {
-        self.fs.leases.client.get().is_some_and(|client| client.strong_count() == 0)
-    }
-
     /// Sends the deferred creates that an exclusive lease on `ino` covers. Retries until the mount loses its session,
     /// because returning the lease would let another mount take the same names.
     fn send_deferred(&self, ino: Ino) {
         let scope = if ino == TREE { DeferredScope::All } else { DeferredScope::Inode(ino) };
-        while self.fs.send_deferred(scope).is_err_and(|e| e.kind() != Kind::Fenced) && !self.is_stopping() {
+        while self.fs.send_deferred(scope).is_err_and(|e| e.kind() != Kind::Fenced) && !self.fs.is_stopping()
+        {
             thread::sleep(FLUSH_RETRY_DELAY);
         }
     }
@@ -125,38 +106,21 @@ impl<F: Fabric> MountCache<F> {
         files.iter().for_each(|&ino| self.fs.files.forget_size(ino));
         files
     }
-
-    fn drop_pages(&self, recall: GrantId, ino: Ino, span: Span) {
-        let admit = |recalls: &[GrantId], blocked| {
-            let Some(client) = self.fs.lease_client() else { return Some(0) };
-            // A recall ends with its session or its leader. Its invalidation could then wait for a read whose lease
-            // the mount no longer holds, and would block the file's next recall.
-            client.is_recalling(recall).then(|| client.admit(recalls, ino, blocked))
-        };
-        let dropped = self.fs.leases.pages.invalidate(&*self.kernel, (recall, ino, span), admit);
-        log_invalidation_error(ino, dropped);
-    }
 }
 
 impl<F: Fabric + 'static> MountCache<F> {
-    /// Drops the pages of the open files, except those that requests have locked, which may be waiting for an
-    /// unreachable leader. Returns the large files, which are left to a background thread. Unless the session
-    /// `is_lost`, that thread stops when the session is valid again.
-    fn drop_unlocked_pages(&self, is_lost: bool) -> HashSet<Ino> {
+    /// Starts to drop the pages of the open files, and waits for that unless it is blocked. Returns the large files,
+    /// which are left to a background thread. Unless the session `is_lost`, that thread stops when the session is valid
+    /// again.
+    fn drop_expired_pages(&self, is_lost: bool) -> HashSet<Ino> {
         self.clear_local_caches();
-        let (plan, own, kernel) = (self.fs.drop_plan(), Arc::clone(&self.fs), Arc::clone(&self.kernel));
-        let drop_span = move |(ino, span)| {
-            let (off, len) = to_range(span);
-            log_invalidation_error(ino, kernel.invalidate_range(ino, off, len));
+        let (plan, own, caches) = (self.fs.drop_plan(), Arc::clone(&self.fs), Arc::clone(&self.caches));
+        let drop_spans = move |spans| {
+            let caches = Arc::clone(&caches);
+            let drop_span = move |(ino, span)| caches.drop_pages(ino, span, Cause::Expiry);
+            run_parallel(spans, Instant::now() + EXPIRY_LIMIT, drop_span);
         };
-        let quick = plan.quick.iter().map(|&ino| (ino, Span::ALL)).collect();
-        invalidate_unlocked(quick, |ino| own.locked_pages(ino), drop_span.clone());
-        let written = plan
-            .quick
-            .iter()
-            .chain(&plan.slow)
-            .filter_map(|&ino| Some((ino, own.leases.cached_writers.waiting_page(ino)?)));
-        invalidate_if_unlocked(written.collect(), drop_span.clone());
+        drop_spans(plan.quick.iter().map(|&ino| (ino, Span::ALL)).collect());
         let slow: HashSet<_> = plan.slow.iter().copied().collect();
         let drop_slow = move || {
             for ino in plan.slow {
@@ -165,9 +129,8 @@ impl<F: Fabric + 'static> MountCache<F> {
                 for start in
                     (0..=size).step_by(step as usize).take_while(|_| is_lost || !own.arena.is_session_valid())
                 {
-                    let piece =
-                        Span { start, end: if start + step > size { u64::MAX } else { start + step } };
-                    invalidate_unlocked(vec![(ino, piece)], |ino| own.locked_pages(ino), drop_span.clone());
+                    let end = if start + step > size { u64::MAX } else { start + step };
+                    drop_spans(vec![(ino, Span { start, end })]);
                 }
             }
         };
@@ -178,28 +141,6 @@ impl<F: Fabric + 'static> MountCache<F> {
         }
         slow
     }
-
-    /// Drops all unlocked pages of a file after a lost session, and waits until its dirty pages are in the write
-    /// buffer. A pending truncation blocks the write-back and waits for the next session, so it is interrupted.
-    fn drop_all_unlocked_pages(&self, ino: Ino) {
-        let fs = &self.fs;
-        let interrupt = || {
-            fs.lease_client().inspect(|client| client.unblock_write_back(ino));
-            ControlFlow::Continue(())
-        };
-        let drop_span = |span| {
-            let unblock = when_blocked(INTERRUPT_AFTER, || !fs.leases.may_have_dirty_pages(ino), interrupt);
-            let watch = |thread| {
-                if fs.has_locked_pages(ino, span) { ControlFlow::Break(()) } else { unblock(thread) }
-            };
-            let (off, len) = to_range(span);
-            let dropped = self.kernel.invalidate_watched(ino, off, len, Some(&watch));
-            let is_finished = !is_left_running(&dropped);
-            log_invalidation_error(ino, dropped);
-            is_finished
-        };
-        invalidate_all_unlocked(ino, |ino| fs.locked_pages(ino), drop_span);
-    }
 }
 
 impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
@@ -208,9 +149,6 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
     ///
     /// A write through the page cache may keep its last page locked until the reply, and may span two lease ranges.
     /// Two mounts that each held one of the ranges could deadlock.
-    ///
-    /// For any other file, widening a recall could deadlock too. The invalidation would wait for a page whose read
-    /// needs a range that the mount does not hold.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool {
         self.fs.has_cached_writer(ino)
     }
@@ -226,10 +164,8 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn flush_all(&self) {
         self.await_recovery();
-        // These invalidations can wait for a read whose lease another mount holds. That mount may in turn wait for a
-        // recall here, so they bypass the `PageInvalidator`, in which a file's recalls would queue behind them.
         for ino in self.fs.leases.mappable_files() {
-            log_invalidation_error(ino, self.kernel.invalidate_pages(ino));
+            self.caches.drop_pages(ino, Span::ALL, Cause::Update);
         }
         if let Err(e) = self.fs.flush_and_send(None) {
             kos_types::log!("kos-fuse: the leader asked for a flush, and some writes stay buffered: {e}");
@@ -255,22 +191,19 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         let start = (Instant::now(), self.fs.files.fences());
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
-            self.fs.leases.notifications.await_extensions(ino, || !self.fs.locked_pages(ino).is_empty());
+            self.fs
+                .leases
+                .notifications
+                .await_extensions(ino, || self.fs.leases.locked_pages.has_waiting(ino));
             let lease_ended =
                 if mode == Mode::Shared { KernelFile::shared_lease_ended } else { KernelFile::mark_stale };
             self.fs.kernel_inodes.with_file(ino, lease_ended);
-            let parts = self.fs.leases.recalled_pages(ino, span, mode);
-            if parts.is_empty() || self.fs.pages_survive_recall(ino) {
-                if let Err(e) = self.kernel.invalidate_attributes(ino) {
-                    kos_types::log!(
-                        "kos-fuse: cannot invalidate the cached attributes of \
-                         inode {}, so they may be stale: {e}",
-                        ino.0
-                    );
-                }
+            // A file that is open for writing caches pages only under an exclusive lease.
+            if mode == Mode::Shared && self.fs.leases.is_writable(ino) || self.fs.pages_survive_recall(ino) {
+                log_failure(ino, self.caches.drop_attributes(ino, Cause::Recall(recall)));
                 continue;
             }
-            parts.into_iter().for_each(|part| self.drop_pages(recall, ino, part));
+            self.caches.drop_pages(ino, span, Cause::Recall(recall));
             if mode == Mode::Exclusive {
                 self.flush_file(ino, start);
             }
@@ -283,7 +216,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn freeze(&self) {
         self.await_recovery();
-        self.drop_unlocked_pages(false);
+        self.drop_expired_pages(false);
     }
 
     fn abandon(&self) {
@@ -291,15 +224,14 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         let fenced = self.fs.fabric.suspend_session();
         self.fs.files.forget_seals();
         self.fs.mark_all_stale();
-        // The first pass has a time limit, and the second is complete. Both leave the locked pages, which hold no
-        // data yet. Failing their page faults would kill the programs.
-        let slow = self.drop_unlocked_pages(true);
+        // The first pass is quick, and the second waits until the modified pages are in the write buffers.
+        let slow = self.drop_expired_pages(true);
         // The next session waits for a large file only if its modified pages must reach the write buffer.
         let is_awaited = |ino: &Ino| !slow.contains(ino) || self.fs.leases.may_have_dirty_pages(*ino);
         self.clear_local_caches()
             .into_iter()
             .filter(is_awaited)
-            .for_each(|ino| self.drop_all_unlocked_pages(ino));
+            .for_each(|ino| self.caches.drop_pages(ino, Span::ALL, Cause::Fence));
         self.fs.suspend(fenced);
     }
 
@@ -307,128 +239,6 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         self.fs.resume()?;
         self.fs.commit_suspended();
         Ok(())
-    }
-}
-
-/// A wrapper that forwards cache invalidations to the kernel. It also notes in `Fs::kernel_inodes` which
-/// inodes were invalidated.
-pub(crate) struct TrackedCaches<F> {
-    pub(crate) fs: Arc<Fs<F>>,
-    pub(crate) kernel: Arc<dyn KernelCache>,
-}
-
-impl<F: Fabric> KernelCache for TrackedCaches<F> {
-    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()> {
-        // Skip a file that mirrors a bucket or model hub, because its pages are never stale. Dropping them
-        // could also deadlock: it would wait for reads that are waiting for a download, and the download may
-        // be waiting for this mount.
-        if self.fs.is_open_upstream(file) {
-            return Ok(());
-        }
-        self.fs.kernel_inodes.with_file(file, KernelFile::invalidated);
-        self.fs.leases.truncated.invalidating(file, to_span((off, len)));
-        let started = Instant::now();
-        self.kernel.invalidate_watched(file, off, len, watch)?;
-        self.fs.leases.cached_writers.dropped(file, to_span((off, len)), started);
-        Ok(())
-    }
-
-    fn invalidate_attributes(&self, file: Ino) -> io::Result<()> {
-        self.fs.kernel_inodes.with_file(file, KernelFile::invalidated);
-        self.kernel.invalidate_attributes(file)
-    }
-
-    fn invalidate_entry(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()> {
-        self.kernel.invalidate_entry(name, stays)
-    }
-
-    fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
-        // The zeros after the old end of the file would become readable.
-        let padding = self.fs.kernel_inodes.with_file(file, |cached| cached.padding_below(size));
-        padding.map_or(Ok(()), |from| self.invalidate_range(file, from, 0))?;
-        self.kernel.extend_size(file, size)?;
-        self.fs.kernel_inodes.with_file(file, |cached| cached.enlarged(size, padding));
-        Ok(())
-    }
-}
-
-/// The background threads for cache invalidation, which stop when this value is dropped:
-/// - `pages` and `page-timers` invalidate pages for reasons other than a recall.
-/// - `revalidate` does the work that is due once a second.
-/// - `sweeps`, on client mounts only, removes stale names from the kernel's cache.
-pub(crate) struct CacheThreads {
-    notifications: Arc<Notifications>,
-    threads: Vec<JoinHandle<()>>,
-    revoke_ttls: Box<dyn Fn() + Send + Sync>,
-}
-
-impl CacheThreads {
-    pub(crate) fn start<F: Fabric + 'static>(fs: &Arc<Fs<F>>, kernel: Arc<dyn KernelCache>) -> Result<Self> {
-        let (fabric, sweeps) = (Arc::clone(&fs.fabric), Arc::clone(&fs.leases.sweeps));
-        let revoke_ttls = Box::new(move || {
-            fabric.on_read_lease_end(None);
-            sweeps.revoke(|ttls, now| {
-                ttls.is_handing_over = true;
-                ttls.read_lease_ended(now, TREE)
-            });
-            sweeps.set_kernel(None);
-        });
-        let mut threads =
-            Self { notifications: Arc::clone(&fs.leases.notifications), threads: Vec::new(), revoke_ttls };
-        if fs.is_client_mount {
-            let [runner, listener, revoker] = [(); 3].map(|()| Arc::clone(&fs.leases.sweeps));
-            runner.set_kernel(Some(Arc::clone(&kernel)));
-            fs.leases.names.listener.get_or_init(|| {
-                Box::new(move |ino, outdated| {
-                    revoker.revoke(|ttls, now| ttls.end_private(now, ino, outdated))
-                })
-            });
-            threads.spawn("sweeps", move || runner.run())?;
-            let own = Arc::clone(fs);
-            let on_lease_end = move |ino| {
-                if ino == TREE {
-                    own.kernel_inodes.each_file(KernelFile::read_lease_ended);
-                } else {
-                    own.kernel_inodes.with_file(ino, KernelFile::read_lease_ended);
-                }
-                listener.revoke(|ttls, now| ttls.read_lease_ended(now, ino));
-            };
-            fs.fabric.on_read_lease_end(Some(Box::new(on_lease_end)));
-        }
-        let ([workers, timers], caches) =
-            ([(); 2].map(|()| Arc::clone(&fs.leases.notifications)), Arc::clone(&kernel));
-        let own = Arc::clone(fs);
-        let is_being_read = move |ino, off| own.has_locked_pages(ino, to_span((off, 1)));
-        threads.spawn("pages", move || workers.run_workers(&*caches, &is_being_read))?;
-        threads.spawn("page-timers", move || timers.run_timers())?;
-        let (fs, mut seen) = (Arc::clone(fs), FileVersions::new());
-        threads.spawn("revalidate", move || {
-            fs.leases.notifications.run_periodically(|| {
-                fs.report_slow_files();
-                fs.revalidate_eventual(&*kernel, &mut seen);
-                fs.report_refused_creates();
-                fs.commit_suspended();
-            });
-        })?;
-        Ok(threads)
-    }
-
-    fn spawn(&mut self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
-        let thread = thread::Builder::new().name(name.into()).spawn(run);
-        self.threads.push(thread.map_err(|e| Error::io("cannot start the lease thread", &e))?);
-        Ok(())
-    }
-}
-
-impl Drop for CacheThreads {
-    fn drop(&mut self) {
-        (self.revoke_ttls)();
-        self.notifications.stop();
-        for thread in self.threads.drain(..) {
-            if thread.join().is_err() {
-                kos_types::log!("kos-fuse: a lease thread panicked");
-            }
-        }
     }
 }
 

@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use kos_types::Kind;
+use kos_types::lease::Span;
 use kos_types::{Access, Fabric, Ino, Result};
 
-use super::Fs;
 use super::handles::StoredHandle;
+use super::{Cause, Fs, KernelCaches};
 use crate::file::IoMode;
-use crate::kernel_cache::{Backing, KernelCache};
+use crate::kernel_cache::Backing;
 
 /// How long a restarted mount waits for its recovered writes to be accepted into its new session with the
 /// leader. After this time, the mount reports that it is ready anyway.
@@ -121,19 +122,13 @@ impl<F: Fabric> Fs<F> {
     /// cached this data under its leases, which are no longer valid.
     ///
     /// This must finish before other mounts are granted leases. The mount keeps serving requests meanwhile.
-    pub(crate) fn flush_inherited_caches(&self, kernel: &dyn KernelCache) {
+    pub(crate) fn flush_inherited_caches(&self, caches: &KernelCaches<F>) {
         if !self.fabric.shared() {
             return;
         }
         // The pages of closed files are dropped at their next open.
         for ino in self.files.open_files() {
-            if let Err(e) = kernel.invalidate_pages(ino) {
-                kos_types::log!(
-                    "kos-fuse: cannot invalidate the page cache of inode {}, so \
-                     reads may return stale data: {e}",
-                    ino.0
-                );
-            }
+            caches.drop_pages(ino, Span::ALL, Cause::Update);
         }
         // Data that cannot be flushed stays buffered, and the error is recorded for its file.
         if let Err(e) = self.flush_when_reclaimed() {

@@ -6,12 +6,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use kos_types::lease::Span;
 use kos_types::{Consistency, Fabric, Ino, LockOutcome, Result, Time};
 
-use super::{Fs, InodeDomain};
-use crate::kernel_cache::KernelCache;
+use super::{Cause, Fs, InodeDomain, KernelCaches};
 use crate::leases::KernelNotification;
-use crate::leases::WHOLE;
 
 /// The mtime, ctime and size of each file at the last check. If they change, the file's cached pages may be
 /// stale.
@@ -67,7 +66,7 @@ impl<F: Fabric> Fs<F> {
         if granted && self.fabric.shared() && self.consistency(ino) == Consistency::Release {
             self.leases.notify_then(
                 ino,
-                KernelNotification::Invalidate(WHOLE),
+                KernelNotification::Invalidate(Span::ALL),
                 Box::new(move || reply(answer)),
             );
         } else {
@@ -77,7 +76,7 @@ impl<F: Fabric> Fs<F> {
 
     /// Checks each open file with `eventual` consistency, and drops its cached pages if the file has changed.
     /// Called once a second.
-    pub(crate) fn revalidate_eventual(&self, kernel: &dyn KernelCache, seen: &mut FileVersions) {
+    pub(crate) fn revalidate_eventual(&self, caches: &KernelCaches<F>, seen: &mut FileVersions) {
         let open = if self.fabric.shared() { self.files.eventual_files() } else { HashSet::new() };
         seen.retain(|ino, _| open.contains(ino));
         for ino in open {
@@ -87,14 +86,8 @@ impl<F: Fabric> Fs<F> {
             // Compare the mtime too, because the contents can change without a new ctime. That happens if a
             // write is buffered before a chmod(2) and committed after it.
             let now = (attr.mtime, attr.ctime, attr.size);
-            if seen.insert(ino, now).is_some_and(|before| before != now)
-                && let Err(e) = kernel.invalidate_pages(ino)
-            {
-                kos_types::log!(
-                    "kos-fuse: cannot invalidate the page cache of inode {}, so \
-                     reads may return stale data: {e}",
-                    ino.0
-                );
+            if seen.insert(ino, now).is_some_and(|before| before != now) {
+                caches.drop_pages(ino, Span::ALL, Cause::Update);
             }
         }
     }

@@ -1,12 +1,12 @@
 //! fsync(2), sync(2) and close(2), and the flush errors that they report.
 
 use kos_types::fabric::DeferredScope;
+use kos_types::lease::Span;
 use kos_types::{Class, Fabric, Ino, Kind, Result, lock};
 
 use super::{Fs, InodeDomain};
 use crate::control::MOUNT_ROOT;
 use crate::file::IoMode;
-use crate::leases::WHOLE;
 
 /// The system call that syncs a directory.
 #[derive(Debug, Clone, Copy)]
@@ -184,7 +184,7 @@ impl<F: Fabric> Fs<F> {
             let done = done.clone();
             self.leases.notify_then(
                 ino,
-                crate::leases::KernelNotification::Invalidate(WHOLE),
+                crate::leases::KernelNotification::Invalidate(Span::ALL),
                 Box::new(move || drop(done)),
             );
         }

@@ -10,6 +10,8 @@ use std::time::Instant;
 use kos_types::lease::Span;
 use kos_types::{Ino, Partitioned};
 
+use super::spans::hull;
+
 /// Beyond this number, a file's filled ranges are merged into one.
 const FILLS_MAX: usize = 64;
 
@@ -18,8 +20,6 @@ struct WrittenFile {
     descriptors: u32,
     /// The ranges that were read into the page cache since the last write, and when.
     fills: Vec<(Span, Instant)>,
-    /// The end of the write that is waiting for its lease. The kernel sends a file's cached writes one at a time.
-    waiting_end: Option<u64>,
 }
 
 /// Its locks are taken last, so the lease client may ask it while holding its own lock.
@@ -43,24 +43,11 @@ impl CachedWriters {
         self.0.lock(ino.0).contains_key(&ino)
     }
 
-    pub(crate) fn set_waiting_write(&self, ino: Ino, end: Option<u64>) {
-        self.0.lock(ino.0).entry(ino).and_modify(|file| file.waiting_end = end);
-    }
-
-    /// Returns the last page of the write that is waiting for its lease. The kernel has locked that page unless it is up
-    /// to date.
-    pub(crate) fn waiting_page(&self, ino: Ino) -> Option<Span> {
-        let end = self.0.lock(ino.0).get(&ino)?.waiting_end?;
-        Some(super::to_pages(Span { start: end - 1, end }))
-    }
-
     /// Records a read into the page cache. Call this before reading the data.
     pub(crate) fn filling(&self, ino: Ino, mut span: Span) {
         if let Some(WrittenFile { fills, .. }) = self.0.lock(ino.0).get_mut(&ino) {
             if fills.len() == FILLS_MAX {
-                for (other, _) in fills.drain(..) {
-                    span = Span { start: span.start.min(other.start), end: span.end.max(other.end) };
-                }
+                span = fills.drain(..).map(|(other, _)| other).fold(span, hull);
             }
             fills.push((span, Instant::now()));
         }
@@ -73,14 +60,14 @@ impl CachedWriters {
         }
     }
 
-    /// Returns the part of a write whose pages may lack it. Call this after buffering the data.
+    /// Returns the part of a write whose pages may lack it. Call this once no further read of them can begin.
     pub(crate) fn written(&self, ino: Ino, span: Span) -> Option<Span> {
         let fills = std::mem::take(&mut self.0.lock(ino.0).get_mut(&ino)?.fills);
         let suspect = fills
             .into_iter()
             .filter(|(filled, _)| filled.overlaps(span))
             .map(|(filled, _)| filled.intersection(span));
-        suspect.reduce(|one, other| Span { start: one.start.min(other.start), end: one.end.max(other.end) })
+        suspect.reduce(hull)
     }
 }
 

@@ -7,27 +7,28 @@
 //!
 //! - `name_cache` holds directory entries in this process.
 //! - `ttls` records which names and attributes the kernel may cache, and `sweeps` invalidates them.
-//! - `pages` and `unlocked_pages` invalidate the page cache. They avoid deadlocks with requests that have
-//!   locked pages, which `blocked` detects.
+//! - `locked_pages` records the pages that requests have locked, so that invalidations can go around them.
+//!   `blocked` and `admissions` deal with the requests that still block one.
 //! - `notifications` updates the page cache for requests, and `cached_writers` finds the writes that need it.
 //! - `drop_plan` orders the files whose pages must go when the session expires.
 //! - `gate` counts the requests that run without leases while there is only one mount.
 //!
 //! The lease protocol itself is in the kos-lease crate, and the design is in docs/design/leases.md.
 
+mod admissions;
 mod blocked;
 mod cached_writers;
 mod drop_plan;
 mod gate;
 mod just_created;
+mod locked_pages;
 mod name_cache;
 mod notifications;
-mod pages;
 mod progress;
+mod spans;
 mod sweeps;
 mod truncated;
 mod ttls;
-mod unlocked_pages;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicUsize;
@@ -36,20 +37,23 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use kos_types::lease::{Lane, LeaseSpec, Leases, Mode, Span};
 use kos_types::{Ino, Partitioned};
 
+use self::admissions::Admissions;
 pub(crate) use self::blocked::when_blocked;
 use self::cached_writers::CachedWriters;
 pub(crate) use self::drop_plan::{DropPlan, QUICK_BYTES};
 use self::gate::SoleMountGate;
 pub(crate) use self::gate::SoleMountGuard;
 use self::just_created::JustCreated;
+use self::locked_pages::LockedPages;
+pub(crate) use self::locked_pages::{Holder, PageLock, Skipped};
 pub(crate) use self::name_cache::{DirVersion, NameCache, NameTarget, OwnedName};
 pub(crate) use self::notifications::{AfterNotify, KernelNotification, Notifications};
-use self::pages::PageInvalidator;
-pub(crate) use self::pages::{OffsetLen, WHOLE, to_pages, to_range, to_span};
+pub(crate) use self::spans::{OffsetLen, covered_pages, hull, to_pages, to_range, to_span};
 pub(crate) use self::sweeps::DentrySweeper;
 pub(crate) use self::truncated::TruncatedFiles;
 pub(crate) use self::ttls::{TTL_MAX, TtlTracker, UnleasedName};
-pub(crate) use self::unlocked_pages::{invalidate_all_unlocked, invalidate_if_unlocked, invalidate_unlocked};
+#[cfg(test)]
+pub(crate) use self::{locked_pages::WAITING_READ_AHEAD_MAX, spans::page_bytes};
 
 /// Counts the writable descriptors of an inode.
 #[derive(Default)]
@@ -66,12 +70,11 @@ pub(crate) struct LeaseState {
     /// mount, which it needs to handle recalls.
     pub(crate) client: OnceLock<Weak<dyn Leases>>,
     pub(crate) gate: SoleMountGate,
-    pub(crate) pages: PageInvalidator,
+    pub(crate) locked_pages: Arc<LockedPages>,
+    pub(crate) admissions: Admissions,
     pub(crate) notifications: Arc<Notifications>,
     pub(crate) cached_writers: CachedWriters,
     pub(crate) truncated: TruncatedFiles,
-    /// The pages that are locked for reads that wait for an exclusive lease.
-    exclusive_fills: Partitioned<Vec<(Ino, Span)>>,
     /// Whether the leader was last told of files whose pages are slow to drop.
     pub(crate) has_slow_files: Mutex<bool>,
     pub(crate) names: NameCache,
@@ -97,14 +100,6 @@ pub(crate) const fn is_write_access(flags: i32) -> bool {
 
 fn is_mappable(flags: i32) -> bool {
     flags & libc::O_ACCMODE == libc::O_RDWR
-}
-
-/// The part of a file that a request accesses.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct AccessedRange {
-    pub(crate) range: OffsetLen,
-    /// Whether the kernel keeps the range's pages locked until the reply.
-    pub(crate) locks_pages: bool,
 }
 
 /// Returns a lease request for a whole file: its data, size and timestamps.
@@ -181,63 +176,8 @@ impl LeaseState {
             .collect()
     }
 
-    /// Returns the lease mode for a read that has locked `pages`. Call [`Self::end_fill`] when the read stops waiting.
-    pub(crate) fn begin_fill(&self, ino: Ino, pages: Option<Span>) -> Mode {
-        let Some(pages) = pages else { return self.page_fill_mode(ino) };
-        let mut fills = self.exclusive_fills.lock(ino.0);
-        let mode = self.page_fill_mode(ino);
-        if mode == Mode::Exclusive {
-            fills.push((ino, pages));
-        }
-        mode
-    }
-
-    pub(crate) fn end_fill(&self, ino: Ino, pages: Option<Span>, mode: Mode) {
-        let (Some(pages), Mode::Exclusive) = (pages, mode) else { return };
-        let mut fills = self.exclusive_fills.lock(ino.0);
-        if let Some(at) = fills.iter().position(|&fill| fill == (ino, pages)) {
-            fills.swap_remove(at);
-        }
-    }
-
-    /// Returns the parts of a recalled range whose pages must be dropped.
-    ///
-    /// The recall of a shared lease must not wait for a page whose read needs an exclusive lease, because that read waits
-    /// for the recall. A file that is open for writing has only such pages, and the reads can outlast its last writer.
-    pub(crate) fn recalled_pages(&self, ino: Ino, span: Span, mode: Mode) -> Vec<Span> {
-        let fills = self.exclusive_fills.lock(ino.0);
-        match mode {
-            Mode::Exclusive => vec![span],
-            Mode::Shared if self.is_writable(ino) => Vec::new(),
-            Mode::Shared => {
-                fills.iter().filter(|fill| fill.0 == ino).fold(vec![span], |parts, &(_, pages)| {
-                    parts.into_iter().flat_map(|part| part.minus(to_pages(pages))).collect()
-                })
-            }
-        }
-    }
-
     /// Returns the lease mode that is needed to read the file's data into the page cache.
     pub(crate) fn page_fill_mode(&self, ino: Ino) -> Mode {
         if self.is_writable(ino) { Mode::Exclusive } else { Mode::Shared }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shared_recall_skips_the_pages_of_a_read_that_outlasts_the_last_writer() {
-        let (leases, ino, pages) = (LeaseState::default(), Ino(7), Some(Span { start: 0, end: 1 << 16 }));
-        let recalled = |mode| leases.recalled_pages(ino, Span::ALL, mode);
-        leases.opened(ino, libc::O_WRONLY, false);
-        let mode = leases.begin_fill(ino, pages);
-        assert_eq!(recalled(Mode::Shared), []);
-        leases.released(ino, libc::O_WRONLY, false);
-        assert_eq!(recalled(Mode::Shared), [Span { start: 1 << 16, end: u64::MAX }]);
-        assert_eq!(recalled(Mode::Exclusive), [Span::ALL]);
-        leases.end_fill(ino, pages, mode);
-        assert_eq!(recalled(Mode::Shared), [Span::ALL]);
     }
 }

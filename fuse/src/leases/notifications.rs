@@ -3,18 +3,13 @@
 //! A notification can wait for a page that another request has locked. Each therefore gets a worker of its own, and
 //! no thread that serves requests waits for it.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::ops::ControlFlow;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
+use kos_types::lease::Span;
 use kos_types::{Ino, lock};
-
-use super::blocked::when_blocked;
-use super::pages::OffsetLen;
-use crate::kernel_cache::KernelCache;
 
 const WORKERS_MAX: usize = 64;
 /// The interval of the periodic work, and the time after which a surplus worker exits.
@@ -23,11 +18,9 @@ const PERIOD: Duration = Duration::from_secs(1);
 const EXTENSION_WAIT: Duration = Duration::from_secs(1);
 /// The interval at which a recall that waits for an extension checks for locked pages.
 const EXTENSION_POLL: Duration = Duration::from_millis(5);
-/// How long an invalidation must be blocked before the write's own lock counts as the cause.
-const OWN_LOCK_AFTER: Duration = Duration::from_millis(10);
 
-/// Whether a pending read has locked the page at an offset of a file.
-pub(crate) type IsBeingRead<'a> = &'a (dyn Fn(Ino, u64) -> bool + Sync);
+/// Sends a notification to the kernel, and waits for it.
+type SendFn<'a> = &'a (dyn Fn(Ino, KernelNotification) + Sync);
 
 /// A callback that must not wait for another notification.
 pub(crate) type AfterNotify = Box<dyn FnOnce() + Send>;
@@ -35,15 +28,18 @@ pub(crate) type AfterNotify = Box<dyn FnOnce() + Send>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum KernelNotification {
     /// Write back and invalidate the pages of a range.
-    Invalidate(OffsetLen),
-    /// Invalidate the page at this offset, which the requesting write may have locked. The callback also runs if the
-    /// invalidation turns out to be blocked, but not if it is merely slow.
-    InvalidateOwnPage(u64),
+    Invalidate(Span),
     /// Raise the cached file size to at least this many bytes.
     ExtendSize(u64),
     /// Invalidate the pages from this offset on. A recall waits for this as for an extension, because a late
     /// invalidation would make the kernel ignore the short read after the next truncation.
     DropTruncated(u64),
+}
+
+impl KernelNotification {
+    const fn affects_size(self) -> bool {
+        matches!(self, Self::ExtendSize(_) | Self::DropTruncated(_))
+    }
 }
 
 /// The unfinished extensions of one file's size.
@@ -56,7 +52,7 @@ struct Extensions {
 
 #[derive(Default)]
 struct State {
-    /// A request adds at most two entries to `queue` and one to `timers`, which expires within a few seconds.
+    /// A request adds at most two entries to `queue` and one to `timers`, which expires within a second.
     queue: VecDeque<(Ino, KernelNotification, AfterNotify)>,
     timers: BTreeMap<Instant, Vec<AfterNotify>>,
     extensions: HashMap<Ino, Extensions>,
@@ -82,7 +78,7 @@ impl Notifications {
             drop(state);
             return then();
         }
-        if matches!(notification, KernelNotification::ExtendSize(_) | KernelNotification::DropTruncated(_)) {
+        if notification.affects_size() {
             state.extensions.entry(ino).or_default().count += 1;
         }
         state.queue.push_back((ino, notification, then));
@@ -118,17 +114,12 @@ impl Notifications {
     }
 
     /// Sends notifications until [`Self::stop`] is called.
-    pub(crate) fn run_workers(&self, kernel: &dyn KernelCache, is_being_read: IsBeingRead<'_>) {
+    pub(crate) fn run_workers(&self, send: SendFn<'_>) {
         lock(&self.state).workers = 1;
-        thread::scope(|scope| self.work(scope, kernel, is_being_read));
+        thread::scope(|scope| self.work(scope, send));
     }
 
-    fn work<'a>(
-        &'a self,
-        scope: &'a Scope<'a, '_>,
-        kernel: &'a dyn KernelCache,
-        is_being_read: IsBeingRead<'a>,
-    ) {
+    fn work<'a>(&'a self, scope: &'a Scope<'a, '_>, send: SendFn<'a>) {
         loop {
             let is_idle = |state: &mut State| state.queue.is_empty() && !state.stopping;
             let waited = self.queued.wait_timeout_while(lock(&self.state), PERIOD, is_idle);
@@ -145,44 +136,21 @@ impl Notifications {
                 // Without another thread, the next notification waits for this one.
                 let worker = thread::Builder::new()
                     .name("pages".into())
-                    .spawn_scoped(scope, move || self.work(scope, kernel, is_being_read));
+                    .spawn_scoped(scope, move || self.work(scope, send));
                 state.workers += usize::from(worker.is_ok());
             }
             drop(state);
-            let then = Cell::new(Some(then));
-            let finish = || then.take().into_iter().for_each(|then| then());
-            if let Err(e) = self.send(kernel, (ino, notification), is_being_read, finish) {
-                kos_types::log!(
-                    "kos-fuse: cannot update the page cache of inode {}, so reads may return stale data: {e}",
-                    ino.0
-                );
+            send(ino, notification);
+            if notification.affects_size() && self.end_extension(ino) {
+                send(ino, KernelNotification::Invalidate(Span::ALL));
             }
-            finish();
+            then();
             lock(&self.state).busy -= 1;
         }
     }
 
-    fn send(
-        &self,
-        kernel: &dyn KernelCache,
-        (ino, notification): (Ino, KernelNotification),
-        is_being_read: IsBeingRead<'_>,
-        on_own_lock: impl Fn(),
-    ) -> std::io::Result<()> {
-        let extended = match notification {
-            KernelNotification::Invalidate((off, len)) => return kernel.invalidate_range(ino, off, len),
-            KernelNotification::InvalidateOwnPage(off) => {
-                let on_own_lock = || {
-                    on_own_lock();
-                    ControlFlow::Continue(())
-                };
-                // If a read has locked the page, the invalidation continues after that read.
-                let watch = when_blocked(OWN_LOCK_AFTER, || is_being_read(ino, off), on_own_lock);
-                return kernel.invalidate_watched(ino, off, 1, Some(&watch));
-            }
-            KernelNotification::ExtendSize(size) => kernel.extend_size(ino, size),
-            KernelNotification::DropTruncated(end) => kernel.invalidate_range(ino, end, 0),
-        };
+    /// Returns true if a lease was returned before the extension had ended.
+    fn end_extension(&self, ino: Ino) -> bool {
         let mut state = lock(&self.state);
         let Extensions { count, is_overtaken } = state.extensions.remove(&ino).unwrap_or_default();
         if count > 1 {
@@ -190,10 +158,7 @@ impl Notifications {
         }
         drop(state);
         self.extended.notify_all();
-        if is_overtaken {
-            kernel.invalidate_pages(ino)?;
-        }
-        extended
+        is_overtaken
     }
 
     /// Runs the callbacks of [`Self::after`] until [`Self::stop`] is called.
@@ -239,67 +204,38 @@ impl Notifications {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-    use std::sync::mpsc::{self, Receiver};
+    use std::sync::mpsc;
 
     use super::*;
-    use crate::kernel_cache::Watch;
 
     const FILE: Ino = Ino(7);
-
-    /// A kernel whose extensions wait for a permit.
-    struct Kernel {
-        permits: Mutex<Receiver<()>>,
-        calls: Mutex<Vec<&'static str>>,
-    }
-
-    impl KernelCache for Kernel {
-        fn invalidate_watched(
-            &self,
-            _file: Ino,
-            _off: u64,
-            _len: u64,
-            _: Option<Watch<'_>>,
-        ) -> io::Result<()> {
-            lock(&self.calls).push("invalidate");
-            Ok(())
-        }
-
-        fn invalidate_entry(&self, _name: (Ino, &[u8]), _expire_only: bool) -> io::Result<()> {
-            unreachable!()
-        }
-
-        fn invalidate_attributes(&self, _file: Ino) -> io::Result<()> {
-            unreachable!()
-        }
-
-        fn extend_size(&self, _file: Ino, _size: u64) -> io::Result<()> {
-            lock(&self.permits).recv().expect("a permit");
-            lock(&self.calls).push("extend");
-            Ok(())
-        }
-    }
 
     /// Returns the order of events if a recall meets an extension.
     fn recall_during_extension(has_locked_pages: bool) -> Vec<&'static str> {
         let ((permit, permits), notifications) = (mpsc::channel(), Notifications::default());
-        let kernel = Kernel { permits: Mutex::new(permits), calls: Mutex::default() };
+        let (permits, calls) = (Mutex::new(permits), Mutex::new(Vec::new()));
+        let kernel = |_, notification: KernelNotification| {
+            if notification.affects_size() {
+                lock(&permits).recv().expect("a permit");
+            }
+            lock(&calls).push(if notification.affects_size() { "extend" } else { "invalidate" });
+        };
         let send = |notification| {
             let (done, finished) = mpsc::channel();
             notifications.send_then(FILE, notification, Box::new(move || done.send(()).expect("awaited")));
             finished
         };
         thread::scope(|scope| {
-            scope.spawn(|| notifications.run_workers(&kernel, &|_, _| false));
+            scope.spawn(|| notifications.run_workers(&kernel));
             let extended = send(KernelNotification::ExtendSize(9));
-            send(KernelNotification::Invalidate((0, 1))).recv().expect("passes the blocked extension");
+            send(KernelNotification::Invalidate(Span::ALL)).recv().expect("passes the blocked extension");
             notifications.await_extensions(FILE, || has_locked_pages || permit.send(()).is_err());
-            lock(&kernel.calls).push("recall");
+            lock(&calls).push("recall");
             permit.send(()).expect("sends");
             extended.recv().expect("finishes");
             notifications.stop();
         });
-        kernel.calls.into_inner().expect("no panic")
+        calls.into_inner().expect("no panic")
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use super::ttls::UnconfirmedReply;
+use crate::thread_state::stat_after_name;
 
 /// The CPU time, in clock ticks, that proves that a thread has processed its reply.
 ///
@@ -28,12 +29,6 @@ fn ticks_if_runnable(thread: u32) -> Option<u64> {
     let fields: Vec<&str> = stat.split(' ').collect();
     let (user, system) = (fields.get(11)?.parse::<u64>().ok()?, fields.get(12)?.parse::<u64>().ok()?);
     (fields[0] == "R").then_some(user + system)
-}
-
-/// Returns the fields that follow the thread's name, which may contain any character.
-pub(super) fn stat_after_name(thread: u32) -> Option<String> {
-    let stat = kos_types::procfs::read(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
-    Some(stat.rsplit_once(") ")?.1.to_owned())
 }
 
 impl ThreadProgress {

@@ -16,7 +16,7 @@ use kos_types::{Ino, lock};
 use super::AfterNotify;
 use super::progress::ThreadProgress;
 use super::ttls::{TTL_MAX, TtlTracker, UnleasedName};
-use crate::kernel_cache::KernelCache;
+use crate::kernel_cache::MetadataCache;
 
 /// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
@@ -44,7 +44,7 @@ struct SweeperState {
     ttls: TtlTracker,
     /// The interface for invalidating the kernel's caches. It is `None` before startup and after shutdown.
     /// While it is `None`, replies must not let the kernel cache anything.
-    kernel: Option<Arc<dyn KernelCache>>,
+    kernel: Option<Arc<dyn MetadataCache>>,
     walks: Vec<BlockedWalk>,
     sweeping: HashSet<Ino>,
     /// Counts the path walks that found no stale name. Each time the count reaches `WALKS_PER_SWEEP`, it is
@@ -66,7 +66,7 @@ impl DentrySweeper {
 
     /// Sets the interface through which invalidations are sent to the kernel. Passing `None` makes
     /// [`Self::run`] return.
-    pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn KernelCache>>) {
+    pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn MetadataCache>>) {
         self.state().kernel = kernel;
         self.changed.notify_all();
     }
@@ -212,7 +212,7 @@ impl DentrySweeper {
     /// names then stay in the kernel's cache until they expire.
     fn spawn_sweep(
         self: &Arc<Self>,
-        kernel: Arc<dyn KernelCache>,
+        kernel: Arc<dyn MetadataCache>,
         dir: Ino,
         names: Vec<UnleasedName>,
     ) -> bool {

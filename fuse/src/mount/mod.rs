@@ -23,7 +23,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, PoisonError};
 use std::thread;
 
-use kos_types::lease::{LeasedCache, Leases};
+use kos_types::lease::{LeasedCache, Leases, Span};
 use kos_types::sizing::Sizing;
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -35,7 +35,7 @@ use crate::backend::{
 };
 use crate::control::ControlFile;
 use crate::file::{Flusher, REQUEST_TIMEOUT};
-use crate::fs::{CacheThreads, Fs, MountCache, TrackedCaches};
+use crate::fs::{CacheThreads, Cause, Fs, KernelCaches, MountCache};
 use crate::kernel_cache::KernelCache;
 use crate::notifier::Notifier;
 use crate::supervisor::{Inherited, SupervisorLink};
@@ -177,10 +177,9 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
 
     // A failure removes a new mount. An inherited mount stays, so that the next process can take it over.
     let remove_new_mount = |_: &Error| drop((!resumes).then(|| detach(&options.dir, Detach::Forced)));
-    let caches = start_notifier(&backend.primary_device(), &fs.arena, link).inspect_err(remove_new_mount)?;
-    let tracked: Arc<dyn KernelCache> =
-        Arc::new(TrackedCaches { fs: Arc::clone(&fs), kernel: Arc::clone(&caches) });
-    let cache = MountCache { fs: Arc::clone(&fs), kernel: Arc::clone(&tracked) };
+    let kernel = start_notifier(&backend.primary_device(), &fs.arena, link).inspect_err(remove_new_mount)?;
+    let caches = Arc::new(KernelCaches { fs: Arc::clone(&fs), kernel });
+    let cache = MountCache { fs: Arc::clone(&fs), caches: Arc::clone(&caches) };
     // Install the lease client as soon as it is created. After a crash, the client's threads need to find it
     // in `fs.leases` the moment that `recover` finishes.
     let lease = || Ok(lease(Arc::new(cache))?.inspect(|leases| fs.leases.set_client(leases)));
@@ -192,7 +191,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     if options.recovers_submissions {
         fs.recover_submissions(resumes)?;
     }
-    let threads = leases.is_some().then(|| CacheThreads::start(&fs, Arc::clone(&tracked))).transpose()?;
+    let threads = leases.is_some().then(|| CacheThreads::start(&caches)).transpose()?;
     if resumes {
         backend.replay_unanswered();
     }
@@ -222,17 +221,17 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
         abort: connection.and_then(|connection| attach::AbortHandle::open(connection).ok()),
         write_back: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
-            move || write_back(&*caches, &fs.leases.mappable_files())
+            move || write_back(&caches, &fs.leases.mappable_files())
         }),
         free_orphans: Box::new({
             let fs = Arc::clone(&fs);
             move || fs.free_orphans()
         }),
         flush_inherited_caches: Box::new({
-            let fs = Arc::clone(&fs);
+            let caches = Arc::clone(&caches);
             move || {
                 if resumes {
-                    fs.flush_inherited_caches(&*tracked);
+                    caches.fs.flush_inherited_caches(&caches);
                 }
             }
         }),
@@ -243,7 +242,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
             move || {
                 fs.drain()?;
                 fs.mark_all_stale();
-                write_back(&*caches, &fs.inodes_with_droppable_pages())
+                write_back(&caches, &fs.inodes_with_droppable_pages())
             }
         }),
         flush: Arc::new(move |user| fs.flush_all(user)),
@@ -376,10 +375,10 @@ fn serve<F: Fabric, S: FuseBackend<F>>(
 /// cannot be used, because on FUSE it does not wait for the write-back.
 ///
 /// Must not be called on a thread that serves FUSE requests.
-fn write_back(caches: &dyn KernelCache, files: &[Ino]) -> Result<()> {
+fn write_back<F: Fabric>(caches: &KernelCaches<F>, files: &[Ino]) -> Result<()> {
     let mut files = files.iter();
     files
-        .try_for_each(|&file| caches.invalidate_pages(file))
+        .try_for_each(|&file| caches.try_drop_pages(file, Span::ALL, Cause::Update))
         .map_err(|e| Error::io("unmount: cannot write back memory-mapped pages", &e))
 }
 

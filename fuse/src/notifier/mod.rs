@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
+use kos_types::lease::Span;
 use kos_types::{Ino, lock};
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::{Errno, retry_on_intr};
@@ -27,8 +28,11 @@ use rustix::process::{Pid, WaitOptions, waitpid};
 pub use self::process::run;
 use crate::arena::Arena;
 use crate::backend::notify;
-use crate::kernel_cache::{KernelCache, Watch};
+use crate::kernel_cache::{KernelCache, MetadataCache, Watch};
+use crate::leases::to_range;
+use crate::mount::is_disconnected;
 use crate::supervisor::wire::{self, LinkMessageKind};
+use crate::thread_state;
 
 /// The value of `argv[1]` that marks a notifier. A program that mounts must check for it, and then call [`run`].
 pub const MODE: &str = "--notifier";
@@ -111,7 +115,7 @@ impl Notifier {
         if let Some(watch) = watch {
             let mut polled = [PollFd::new(&channel.socket, PollFlags::IN)];
             while wire::wait(&mut polled, Some(WATCH_PERIOD)).map(|()| polled[0].revents().is_empty())? {
-                if watch(channel.thread).is_break() {
+                if watch(&|| thread_state::is_blocked(channel.thread)).is_break() {
                     // This closes the channel, so the notifier's thread exits after the invalidation.
                     return Ok(libc::ECANCELED);
                 }
@@ -140,10 +144,17 @@ impl Notifier {
 }
 
 impl KernelCache for Notifier {
-    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()> {
-        self.send(INVALIDATE, &notify::inval_inode(file.0, off.cast_signed(), len.cast_signed()), watch)
+    fn invalidate_pages(&self, file: Ino, span: Span, watch: Watch<'_>) -> io::Result<()> {
+        let (off, len) = to_range(span);
+        self.send(INVALIDATE, &notify::inval_inode(file.0, off.cast_signed(), len.cast_signed()), Some(watch))
     }
 
+    fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
+        self.send(EXTEND, &notify::store(file.0, size - 1, 1), None)
+    }
+}
+
+impl MetadataCache for Notifier {
     fn invalidate_entry(&self, (dir, name): (Ino, &[u8]), expire_only: bool) -> io::Result<()> {
         self.send(
             INVALIDATE,
@@ -158,16 +169,14 @@ impl KernelCache for Notifier {
             .upgrade()
             .map_or(Ok(()), |device| invalidate(&device, &notify::inval_inode(file.0, -1, 0)))
     }
-
-    fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
-        self.send(EXTEND, &notify::store(file.0, size - 1, 1), None)
-    }
 }
 
 fn invalidate(device: &OwnedFd, notification: &[u8]) -> io::Result<()> {
     match rustix::io::write(device, notification) {
         // ENOENT means that the kernel has nothing to invalidate.
         Ok(_) | Err(Errno::NOENT) => Ok(()),
+        // After an unmount or an abort, no program can read the caches.
+        Err(_) if is_disconnected(device) => Ok(()),
         Err(e) => Err(e.into()),
     }
 }

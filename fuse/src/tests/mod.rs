@@ -12,6 +12,7 @@ mod interrupts;
 pub(crate) mod live;
 mod model;
 mod names;
+mod page_cache;
 mod privileges;
 mod protocol_features;
 mod random;
@@ -23,7 +24,7 @@ mod tree;
 use std::path::Path;
 use std::sync::Arc;
 
-use kos_types::{Cred, FileKind, Ino, ROOT, Result, XattrMode, xattr};
+use kos_types::{Cred, Fabric, FileKind, Ino, ROOT, Result, XattrMode, xattr};
 
 use crate::arena::Arena;
 use crate::fs::{Caller, Fs};
@@ -47,7 +48,7 @@ fn root() -> Caller {
     Caller { cred: Cred { uid: 0, gid: 0 }, pid: std::process::id() }
 }
 
-fn create(fs: &Fs<ModelFabric>, name: &str) -> Ino {
+fn create(fs: &Fs<impl Fabric>, name: &str) -> Ino {
     let caller = root();
     let name = (ROOT, name.as_bytes());
     let ino = fs.create(name, FileKind::File, (0o644, 0, 0), caller, b"").expect("create").ino;

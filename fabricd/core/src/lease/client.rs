@@ -31,7 +31,6 @@ pub(super) struct MountSessionState {
 #[derive(Debug)]
 pub(super) struct RunningRequest {
     pub(super) wants: Vec<LeaseSpec>,
-    holds: HeldPages,
     pub(super) lost: bool,
 }
 
@@ -403,7 +402,7 @@ impl MountLeaseState {
         let ready = self.parked.iter().filter(|(_, parked)| parked.wants.iter().all(|w| self.covers(w)));
         for ready in ready.map(|(&id, _)| id).collect::<Vec<_>>() {
             let Some(parked) = self.parked.remove(&ready) else { continue };
-            self.run(ready, parked.wants, parked.holds);
+            self.run(ready, parked.wants);
             if Some(ready) != granted {
                 self.send(ToLeader::Cancel { request: ready });
             }
@@ -418,7 +417,7 @@ impl MountLeaseState {
         (deadline, holds): (u64, HeldPages),
     ) {
         if self.phase == SessionPhase::Live && wants.iter().all(|want| self.covers(want)) {
-            return self.run(request, wants, holds);
+            return self.run(request, wants);
         }
         if self.parked.len() >= self.limits.session_requests {
             return self.out.push(LeaseOutput::Busy { request });
@@ -431,8 +430,8 @@ impl MountLeaseState {
         }
     }
 
-    fn run(&mut self, request: RequestId, wants: Vec<LeaseSpec>, holds: HeldPages) {
-        self.running.insert(request, RunningRequest { wants, holds, lost: false });
+    fn run(&mut self, request: RequestId, wants: Vec<LeaseSpec>) {
+        self.running.insert(request, RunningRequest { wants, lost: false });
         self.out.push(LeaseOutput::Ready { request });
     }
 
@@ -444,19 +443,19 @@ impl MountLeaseState {
         let mut blocking = Vec::new();
         for (&request, parked) in self.parked.iter().filter(|(_, parked)| parked.holds.overlaps(span)) {
             let runs = parked.wants.iter().all(|want| self.has(want, free));
-            let ends = runs || matches!(parked.holds, HeldPages::AcrossLeases(_) | HeldPages::WriteBack);
+            let ends = runs || parked.holds == HeldPages::WriteBack;
             if ends && parked.wants.iter().any(|want| want.ino == ino) {
                 blocking.push((request, runs));
             }
         }
         for (request, runs) in blocking {
-            let Some(ParkedRequest { wants, holds, .. }) = self.parked.remove(&request) else { continue };
+            let Some(ParkedRequest { wants, .. }) = self.parked.remove(&request) else { continue };
             self.send(ToLeader::Cancel { request });
             if !runs {
                 self.out.push(LeaseOutput::Busy { request });
                 continue;
             }
-            self.running.insert(request, RunningRequest { wants, holds, lost: false });
+            self.running.insert(request, RunningRequest { wants, lost: false });
             self.out.push(LeaseOutput::Admitted { request, ino });
         }
     }
@@ -471,16 +470,6 @@ impl MountLeaseState {
     #[must_use]
     pub fn is_lost(&self, request: RequestId) -> bool {
         self.running.get(&request).is_some_and(|running| running.lost)
-    }
-
-    /// Returns the byte ranges of the given file that are locked in the page cache. The Linux kernel has
-    /// locked those pages for pending requests. They cannot be read until the requests complete.
-    #[must_use]
-    pub fn locked_pages(&self, ino: Ino) -> Vec<Span> {
-        let parked = self.parked.values().map(|parked| (&parked.wants, parked.holds));
-        let running = self.running.values().map(|running| (&running.wants, running.holds));
-        let of_file = parked.chain(running).filter(|(wants, _)| wants.iter().any(|want| want.ino == ino));
-        of_file.filter_map(|(_, holds)| holds.unreadable()).collect()
     }
 
     fn end(&mut self, request: RequestId) {

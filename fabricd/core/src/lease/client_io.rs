@@ -90,13 +90,11 @@ pub enum LeaseInput {
     /// - A request with locked pages runs now, if the mount still holds the leases that it needs. It may use
     ///   leases under the blocked recalls, which will afterwards invalidate whatever it caches. It may not
     ///   use leases under other recalls, which may have finished invalidating already.
-    /// - A request whose pages need several leases ([`HeldPages::AcrossLeases`]) fails if any of those leases
-    ///   is missing. So does a request that sets the file's size ([`HeldPages::WriteBack`]).
+    /// - A request that sets the file's size ([`HeldPages::WriteBack`]) fails if any of its leases is missing.
     /// - A request without locked pages keeps waiting. Otherwise a stream of new requests could delay the
     ///   recalls forever.
     ///
-    /// If the mount has no valid session, the requests keep waiting for one. An error would kill programs that
-    /// have mapped the file.
+    /// If the mount has no valid session, the requests keep waiting for one.
     Admit {
         /// The lease recalls that are blocked by the locked pages.
         recalls: Vec<GrantId>,

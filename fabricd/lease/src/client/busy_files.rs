@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kos_core::lease::{HeldPages, Lane, LeaseSpec, Mode, Span, TREE};
+use kos_core::lease::{Lane, LeaseSpec, Mode, TREE};
 use kos_types::lease::LeaseGuard;
 use kos_types::{Ino, Partitioned};
 
@@ -21,8 +21,6 @@ const STANDING_MAX: usize = 8;
 #[derive(Default)]
 struct Part {
     standing: Vec<(Ino, Mode, Arc<RequestLeaseGuard>)>,
-    /// The pages that the kernel has locked for the participants.
-    locked: Vec<(Ino, Span)>,
     /// The file that has recently had the most requests, and its lead over the other files.
     candidate: (u64, u32),
 }
@@ -37,24 +35,18 @@ pub(super) struct BusyFiles {
 /// A request that runs as part of a standing request.
 struct Participant {
     standing: Arc<RequestLeaseGuard>,
-    locked: Option<(Ino, Span)>,
 }
 
 impl BusyFiles {
     /// Starts a request if a standing request covers it.
-    pub(super) fn join(&self, now: u64, want: &LeaseSpec, holds: HeldPages) -> Option<Box<dyn LeaseGuard>> {
-        let mut part = self.parts.lock(want.ino.0);
+    pub(super) fn join(&self, now: u64, want: &LeaseSpec) -> Option<Box<dyn LeaseGuard>> {
+        let part = self.parts.lock(want.ino.0);
         if want.lane != Lane::Data || now >= self.valid_until.load(Ordering::SeqCst) {
             return None;
         }
         let (.., standing) =
             part.standing.iter().find(|(ino, mode, _)| *ino == want.ino && *mode >= want.mode)?;
-        let participant = Participant {
-            standing: Arc::clone(standing),
-            locked: holds.unreadable().map(|span| (want.ino, span)),
-        };
-        part.locked.extend(participant.locked);
-        Some(Box::new(participant))
+        Some(Box::new(Participant { standing: Arc::clone(standing) }))
     }
 
     /// Counts a request that ran alone. If its file has become busy, calls `start` for a standing request.
@@ -84,10 +76,6 @@ impl BusyFiles {
         };
         drop(withdrawn);
     }
-
-    pub(super) fn locked_pages(&self, ino: Ino) -> Vec<Span> {
-        self.parts.lock(ino.0).locked.iter().filter(|locked| locked.0 == ino).map(|locked| locked.1).collect()
-    }
 }
 
 impl LeaseGuard for Participant {
@@ -100,15 +88,5 @@ impl LeaseGuard for Participant {
         // A mount opens no new session while a request of the lost one runs.
         shared.busy.valid_until.load(Ordering::SeqCst) > 0
             || request.is_none_or(|request| !kos_types::lock(&shared.state).client.is_lost(request))
-    }
-}
-
-impl Drop for Participant {
-    fn drop(&mut self) {
-        let Some(own) = self.locked else { return };
-        let locked = &mut self.standing.shared.busy.parts.lock(own.0.0).locked;
-        if let Some(at) = locked.iter().position(|&other| other == own) {
-            locked.swap_remove(at);
-        }
     }
 }

@@ -50,7 +50,7 @@ use super::protocol::{
     opcode,
 };
 use super::requests::RequestHandler;
-use super::{BACKGROUND_MAX, CLIENT_BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, WRITE_BYTES_MAX};
+use super::{BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, WRITE_BYTES_MAX};
 use crate::fs::Fs;
 use crate::kernel_cache::Backing;
 
@@ -85,6 +85,8 @@ const WANTED: [(u64, &str); 16] = [
 /// `ENTRIES_MAX` entries.
 const DEPTH: usize = 4;
 const ENTRIES_MAX: usize = 512;
+/// With io_uring, background requests must leave some of a queue's entries to other requests.
+const RING_BACKGROUND_MAX: u16 = 384;
 /// The minimum size of the thread pool that serves blocking requests for the io_uring backend.
 const WORKERS: usize = 8;
 
@@ -199,8 +201,7 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
             max_write: WRITE_BYTES_MAX,
             max_readahead: MAX_READAHEAD,
             max_pages: super::pages(WRITE_BYTES_MAX) as u16,
-            // With io_uring, more background requests could take all of a queue's entries.
-            max_background: if fs.is_client_mount && !RING { CLIENT_BACKGROUND_MAX } else { BACKGROUND_MAX },
+            max_background: if RING { RING_BACKGROUND_MAX } else { BACKGROUND_MAX },
             congestion_threshold: CONGESTION_THRESHOLD,
             // Passthrough backing files are never on a stacked filesystem such as overlayfs, so a stacking
             // depth of 1 is enough.

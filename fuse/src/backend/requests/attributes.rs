@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::thread;
 
-use kos_types::lease::{LeaseSpec, Mode};
+use kos_types::lease::{LeaseSpec, Mode, Span};
 use kos_types::{Fabric, Ino, SetAttr, SetSize};
 
 use super::replies::{attributes, errno, reply_getattr, reply_with_size};
@@ -12,7 +12,7 @@ use super::timeouts::TimeoutGuard;
 use super::{AttrReply, ReplyFn, RequestContext, RequestHandler, busy_text, resizing};
 use crate::arena::exactly_once;
 use crate::fs::Fs;
-use crate::leases::{KernelNotification, WHOLE, whole_file};
+use crate::leases::{KernelNotification, whole_file};
 
 impl<F: Fabric + 'static> RequestHandler<F> {
     pub(crate) fn getattr(&self, node: Ino, context: RequestContext, reply: impl ReplyFn<AttrReply>) {
@@ -80,7 +80,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             // Apply the change on a new thread, so that a slow disk cannot block the thread that sends
             // notifications to the kernel. If the spawn fails, `reply` is dropped, which sends EIO.
             let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
-            return self.fs.leases.notify_then(node, KernelNotification::Invalidate(WHOLE), Box::new(then));
+            return self.fs.leases.notify_then(
+                node,
+                KernelNotification::Invalidate(Span::ALL),
+                Box::new(then),
+            );
         }
         set_attributes(&self.fs, (node, context.caller.pid), set, guards, reply);
     }

@@ -47,7 +47,7 @@ use crate::control;
 use crate::file::ReadData;
 use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, InodeDomain, SyncCall};
 use crate::kernel_cache::CacheMode;
-use crate::leases::{AccessedRange, is_write_access, whole_file};
+use crate::leases::{Holder, is_write_access, to_span, whole_file};
 use crate::waiting::Requester;
 
 /// Handles the FUSE requests of one mount.
@@ -249,14 +249,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 }))
             });
         };
-        if let Some(_sole_mount) = self.fs.sole_mount() {
-            return answer(&self.fs, Ok(()));
+        if pages {
+            return self.fs.with_lease_for_fill(node, (off, len.into()), answer);
         }
-        let touched = AccessedRange { range: (off, len.into()), locks_pages: pages };
-        self.fs.with_lease_for_read(node, touched, move |fs, leased| {
-            // Read ahead only for reads that bypass the page cache. For all other reads, the kernel does its
-            // own read-ahead.
-            if leased.is_ok() && !pages {
+        self.fs.with_lease_for_read(node, (off, len.into()), move |fs, leased| {
+            // For reads into the page cache, the kernel does its own read-ahead.
+            if leased.is_ok() {
                 fs.read_ahead(node, handle, (off, len.into()));
             }
             answer(fs, leased);
@@ -303,9 +301,16 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         // The cast cannot overflow, because a request holds at most a megabyte.
         let len = data.len() as u32;
         let once = at.is_none().then(|| self.exactly_once(context));
-        let completion = WriteCompletion { node, handle, off, len, flags, timeout, once, mapped };
-        let needs_write_back = !mapped && self.fs.needs_write_back(node, handle);
-        if !needs_write_back && let Some(_sole_mount) = self.fs.sole_mount() {
+        let bytes = to_span((off, len.into()));
+        let (lock, outdated) = if mapped {
+            (self.fs.leases.locked_pages.lock(node, bytes, Holder::WriteBack), None)
+        } else {
+            self.fs.begin_write((node, handle), bytes)
+        };
+        let completion = WriteCompletion { node, handle, off, len, flags, timeout, once, mapped, lock };
+        if outdated.is_none()
+            && let Some(_sole_mount) = self.fs.sole_mount()
+        {
             let current = completion.once.as_ref().map(exactly_once::TrackedRequest::enter);
             let written = if mapped {
                 self.fs.write_mapped(node, off, data, kill_suidgid)
@@ -320,15 +325,15 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             // modified, and keeps that lease until they are written back.
             return reply(map_errno(self.fs.write_mapped(node, off, data, kill_suidgid)).map(|_| len));
         }
-        if !needs_write_back
+        if outdated.is_none()
             && let Some((written, _held)) = writing::write_now(&self.fs, node, &write, context.caller.pid)
         {
             return completion.finish(&self.fs, written, None, 1, reply);
         }
         let (data, thread) = (data.to_vec(), context.caller.pid);
         let write = LeasedWrite { at, data, kill_suidgid, thread, completion };
-        if needs_write_back {
-            return write.run_after_write_back(&self.fs, reply);
+        if let Some(pages) = outdated {
+            return write.run_after_dropping(&self.fs, pages, reply);
         }
         write.run(&self.fs, ATTEMPTS_MAX, reply);
     }

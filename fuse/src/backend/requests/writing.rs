@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kos_types::lease::{LeaseGuard, Mode};
+use kos_types::lease::{LeaseGuard, Mode, Span};
 use kos_types::{Fabric, Ino};
 
 use super::WriteArgs;
@@ -11,7 +11,7 @@ use super::replies::{ReplyFn, map_errno};
 use super::timeouts::TimeoutGuard;
 use crate::arena::exactly_once;
 use crate::fs::{ATTEMPTS_MAX, Fs, SyncOutcome, should_retry};
-use crate::leases::{KernelNotification, whole_file};
+use crate::leases::{KernelNotification, PageLock, whole_file};
 
 /// A write of at least this size is buffered directly from the kernel's request if possible.
 const UNCOPIED_BYTES_MIN: usize = 64 << 10;
@@ -49,6 +49,7 @@ pub(super) struct WriteCompletion {
     pub(super) once: Option<exactly_once::TrackedRequest>,
     /// Whether the kernel is writing back its own pages.
     pub(super) mapped: bool,
+    pub(super) lock: PageLock,
 }
 
 impl WriteCompletion {
@@ -62,7 +63,7 @@ impl WriteCompletion {
         attempts: u32,
         reply: impl ReplyFn<u32>,
     ) {
-        let Self { node, handle, off, len, flags, timeout, once, mapped } = self;
+        let Self { node, handle, off, len, flags, timeout, once, mapped, lock } = self;
         // An append lands elsewhere if another mount has changed the file's size, even one that has since left. Writes
         // to a job's output are left to `after_direct_append`, which invalidates the whole file.
         let is_misplaced = written.as_ref().is_ok_and(|at| *at != off) && !fs.outputs.has(handle);
@@ -70,7 +71,7 @@ impl WriteCompletion {
         let reply = move |synced: Result<(), i32>| {
             let answer = move || {
                 reply(synced.map(|()| len));
-                drop(once);
+                drop((once, lock));
             };
             match at {
                 Some(at) => own.after_write((node, handle), (off, len.into()), at, answer),
@@ -106,12 +107,16 @@ pub(super) struct LeasedWrite {
 }
 
 impl LeasedWrite {
-    /// Has the kernel write back the mapped pages of the write's range first.
-    pub(super) fn run_after_write_back<F: Fabric + 'static>(self, fs: &Arc<Fs<F>>, reply: impl ReplyFn<u32>) {
-        let (own, WriteCompletion { node, off, len, .. }) = (Arc::clone(fs), &self.completion);
-        let (node, range) = (*node, (*off, u64::from(*len)));
+    /// Has the kernel write back and drop some pages first.
+    pub(super) fn run_after_dropping<F: Fabric + 'static>(
+        self,
+        fs: &Arc<Fs<F>>,
+        pages: Span,
+        reply: impl ReplyFn<u32>,
+    ) {
+        let (own, node) = (Arc::clone(fs), self.completion.node);
         let run = move || self.run(&own, ATTEMPTS_MAX, reply);
-        fs.leases.notify_then(node, KernelNotification::Invalidate(range), Box::new(run));
+        fs.leases.notify_then(node, KernelNotification::Invalidate(pages), Box::new(run));
     }
 
     pub(super) fn run<F: Fabric + 'static>(self, fs: &Arc<Fs<F>>, attempts: u32, reply: impl ReplyFn<u32>) {

@@ -36,8 +36,8 @@ impl Clock {
 #[derive(Debug, Clone)]
 pub(super) enum Kind {
     Read(Vec<Cell>),
-    /// A read into the page cache. The kernel keeps the pages locked meanwhile, so they cannot be
-    /// invalidated.
+    /// A request that blocks the invalidation of its pages while it waits. It stands for a cached write if it needs one
+    /// lease, and for a truncation if it needs several.
     Fill(Vec<Cell>),
     Write(Vec<Cell>),
     /// Lists a directory at the leader, under only a shared lease in the directory's `Data` lane.
@@ -47,17 +47,17 @@ pub(super) enum Kind {
 impl Kind {
     /// Returns the page-cache pages that stay locked while the operation runs.
     ///
-    /// A read that locks pages in several stripes can block the recall of a lease. The mount resolves this by
-    /// failing the read. The read is then retried for a single stripe. This can happen even in a run without
+    /// A request for several stripes can block the recall of a lease. The mount resolves this by failing the
+    /// request, which is then retried for a single stripe. This can happen even in a run without
     /// faults.
     pub(super) fn holds(&self) -> HeldPages {
         match self {
             Self::Fill(cells) => {
-                let spans = || cells.iter().map(|&cell| want(cell, Mode::Shared).span);
-                let start = spans().map(|span| span.start).min().unwrap_or(0);
-                let end = spans().map(|span| span.end).max().unwrap_or(u64::MAX);
-                let holds = if cells.len() > 1 { HeldPages::AcrossLeases } else { HeldPages::Pages };
-                holds(Span { start, end })
+                if cells.len() > 1 {
+                    HeldPages::WriteBack
+                } else {
+                    HeldPages::Pages(want(cells[0], Mode::Shared).span)
+                }
             }
             Self::Read(_) | Self::Write(_) | Self::List(_) => HeldPages::Nothing,
         }

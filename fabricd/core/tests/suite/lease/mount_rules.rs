@@ -161,10 +161,10 @@ fn multi_range_request_blocking_recall_fails() {
         deliver(&mut client, ToClient::Recall { id, ino, lane, span })[..],
         [LeaseOutput::Flush { .. }]
     ));
-    begin_holding(&mut client, 2, &parts, HeldPages::AcrossLeases(BOTH));
+    begin_holding(&mut client, 2, &parts, HeldPages::WriteBack);
     begin_holding(&mut client, 3, &parts, HeldPages::Pages(BOTH));
     // This request's pages are outside the recalled range, so it does not block the recall.
-    begin_holding(&mut client, 4, &parts[1..], HeldPages::AcrossLeases(parts[1].span));
+    begin_holding(&mut client, 4, &parts[1..], HeldPages::Pages(parts[1].span));
     let (epoch, request) = (Epoch(1), RequestId(2));
     let cancel = LeaseOutput::Send { epoch, message: ToLeader::Cancel { request } };
     assert_eq!(
@@ -210,7 +210,7 @@ fn two_recalls() -> (MountLeaseState, [LeaseSpec; 2], [GrantId; 2]) {
 fn request_under_another_recall_is_not_admitted() {
     let (mut client, parts, ids) = two_recalls();
     begin(&mut client, 2, &parts[..1]);
-    begin_holding(&mut client, 3, &parts, HeldPages::AcrossLeases(BOTH));
+    begin_holding(&mut client, 3, &parts, HeldPages::WriteBack);
     begin(&mut client, 4, &parts[1..]);
     let (epoch, both, second) = (Epoch(1), RequestId(3), RequestId(4));
     let cancel = |request| LeaseOutput::Send { epoch, message: ToLeader::Cancel { request } };
@@ -261,10 +261,9 @@ fn recall_waits_for_admitted_request() {
     assert!(matches!(ended[..], [LeaseOutput::Flush { recall, .. }] if recall == ids[1]), "{ended:?}");
 }
 
-/// Page faults on a mapped file must wait while the leader is unreachable, because failing a page fault would
-/// kill the program.
+/// Requests with locked pages must wait while the leader is unreachable, because programs do not retry them.
 #[test]
-fn page_faults_wait_while_session_is_in_doubt() {
+fn requests_with_locked_pages_wait_while_session_is_in_doubt() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
     let LeaseSpec { ino, span, .. } = want;
     let mut client = holding(&[want]);
@@ -277,15 +276,11 @@ fn page_faults_wait_while_session_is_in_doubt() {
     let over = 1 + LIMITS.ttl;
     assert!(client.step(over, LeaseInput::Tick).contains(&LeaseOutput::Freeze));
     assert_eq!(touch(&mut client, 1), []);
-    begin_holding(&mut client, 9, &[want], HeldPages::Written(span));
-    // `locked_pages` must list the pages that the page faults have locked. The mount skips those pages when
-    // it empties its cache.
-    assert_eq!(client.locked_pages(FILE), [pages[1], pages[0]]);
+    begin_holding(&mut client, 9, &[want], HeldPages::Pages(span));
     let rest = Span { start: pages[2].start, end: pages[2].end };
     assert_eq!(touch(&mut client, 2), []);
     // The mount cannot empty its cache, because the waiting requests have locked some pages. Check that the
-    // mount does not resolve this by failing the requests. It must not even fail the newest request, which
-    // arrived after the locked pages were listed.
+    // mount does not resolve this by failing the requests. It must not even fail the newest request.
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span }), []);
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span: rest }), []);
     let renewed = ToClient::Renewed { sent: over, alone: false };
@@ -293,11 +288,11 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert!([3, 4, 9].iter().all(|&request| thawed.contains(&ready(request))), "{thawed:?}");
 }
 
-/// A lease recall must not make waiting page faults fail while the session is frozen. A session is frozen
+/// A lease recall must not make waiting writes fail while the session is frozen. A session is frozen
 /// while the mount cannot tell whether the session has expired. In this test, the recall finishes flushing
 /// buffered writes during that time.
 #[test]
-fn recall_on_frozen_session_fails_no_page_fault() {
+fn recall_on_frozen_session_fails_no_write() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
     let LeaseSpec { ino, lane, span, .. } = want;
     let mut client = holding(&[want]);

@@ -1,7 +1,7 @@
 //! The behaviour of the simulated mounts and their programs, including the check that reads are never stale.
 
 use kos_core::lease::{
-    Epoch, HeldPages, Lane, LeaseInput, LeaseOutput, Mode, RequestId, TREE, ToClient, ToLeader,
+    Epoch, HeldPages, Lane, LeaseInput, LeaseOutput, Mode, RequestId, Span, TREE, ToClient, ToLeader,
 };
 use kos_types::Ino;
 
@@ -320,7 +320,7 @@ impl LeaseSim {
         let Some(op) = self.mounts[c].ops.remove(&request) else { return };
         self.stats.failed += 1;
         if let Kind::Fill(cells) = &op.kind
-            && matches!(op.kind.holds(), HeldPages::AcrossLeases(_))
+            && op.kind.holds() == HeldPages::WriteBack
         {
             self.stats.yielded += 1;
             return self.begin(c, op.task, Kind::Fill(vec![cells[0]]), None, None);
@@ -375,7 +375,7 @@ impl LeaseSim {
         }
         let deadline = mount.clock.at(self.now) + DEADLINE;
         let holds_pages = match kind.holds() {
-            HeldPages::AcrossLeases(span) if self.bug == Some(Bug::NeverYields) => HeldPages::Pages(span),
+            HeldPages::WriteBack if self.bug == Some(Bug::NeverYields) => HeldPages::Pages(Span::ALL),
             holds => holds,
         };
         mount.ops.insert(request, Op { kind, then, task, began: self.now, holds, admitted: None });

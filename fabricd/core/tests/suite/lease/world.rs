@@ -68,8 +68,8 @@ pub(super) enum Bug {
     UpgradeHolds,
     /// Mounts never acknowledge recalls.
     NeverAcknowledged,
-    /// A mount does not abort a waiting read that blocks a lease recall. Such a read has locked pages in
-    /// several stripes, so the recall cannot invalidate them. A correct mount makes the read fail.
+    /// A mount does not abort a waiting request that blocks a lease recall. Such a request has locked pages in
+    /// several stripes, so the recall cannot invalidate them. A correct mount makes it fail.
     NeverYields,
     /// A mount accepts a lease that arrives late, after the mount has already acknowledged the recall of that
     /// lease.
