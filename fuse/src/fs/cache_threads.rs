@@ -36,13 +36,8 @@ impl CacheThreads {
         let mut threads =
             Self { notifications: Arc::clone(&fs.leases.notifications), threads: Vec::new(), revoke_ttls };
         if fs.is_client_mount {
-            let [runner, listener, revoker] = [(); 3].map(|()| Arc::clone(&fs.leases.sweeps));
+            let [runner, listener] = [(); 2].map(|()| Arc::clone(&fs.leases.sweeps));
             runner.set_kernel(Some(Arc::<KernelCaches<F>>::clone(caches)));
-            fs.leases.names.listener.get_or_init(|| {
-                Box::new(move |ino, outdated| {
-                    revoker.revoke(|ttls, now| ttls.end_private(now, ino, outdated))
-                })
-            });
             threads.spawn("sweeps", move || runner.run())?;
             let own = Arc::clone(fs);
             let on_lease_end = move |ino| {

@@ -1,6 +1,6 @@
 //! Chooses how long the kernel may cache names and attributes (their TTL) while other mounts exist. A reply
 //! gets a nonzero TTL only while the mount holds the inode's *read lease*. That lease is the leader's
-//! permission to cache the inode's metadata. `private_ttls` has the one exception.
+//! permission to cache the inode's metadata.
 //!
 //! A cached name can become stale before its TTL ends. The mount then keeps the kernel from using the name,
 //! as follows. Before the kernel resolves a name, it needs the directory's attributes for a permission check
@@ -43,12 +43,6 @@ impl<F: Fabric> Fs<F> {
         mut grants: impl FnMut(&mut TtlTracker, Instant, &Attr) -> bool,
     ) -> Duration {
         let sweeps = &self.leases.sweeps;
-        if attr.kind == FileKind::Dir
-            && sweeps.with_ttls(|ttls, now| ttls.is_busy(now, attr.ino))
-            && self.controls_dir(attr.ino)
-        {
-            return self.private_dir_ttl(attr, thread, grants);
-        }
         let is_busy = sweeps.with_ttls(|ttls, now| {
             ttls.note_reply(now, thread, attr, counts);
             ttls.is_busy(now, attr.ino)

@@ -32,7 +32,6 @@ mod lost_mappings;
 mod names;
 mod open;
 mod page_cache;
-mod private_ttls;
 mod recall;
 mod reclaim;
 mod recover;

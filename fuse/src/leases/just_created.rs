@@ -12,7 +12,6 @@ use kos_types::{Attr, Ino, lock};
 struct NewFile {
     creating_thread: u32,
     attr: Attr,
-    is_private: bool,
 }
 
 /// The initial attributes of each new file. Entries last only while the file is open.
@@ -20,13 +19,11 @@ struct NewFile {
 pub(crate) struct JustCreated(Mutex<HashMap<Ino, NewFile>>);
 
 impl JustCreated {
-    /// `is_private` says that no other mount can know the file yet. `take` returns it with the attributes.
-    pub(crate) fn add(&self, thread: u32, attr: &Attr, is_private: bool) {
+    pub(crate) fn add(&self, thread: u32, attr: &Attr) {
         // Skip thread ID 0, which does not identify a thread. The kernel reports it for all threads outside
         // the mount's PID namespace.
         if thread != 0 {
-            lock(&self.0)
-                .insert(attr.ino, NewFile { creating_thread: thread, attr: attr.clone(), is_private });
+            lock(&self.0).insert(attr.ino, NewFile { creating_thread: thread, attr: attr.clone() });
         }
     }
 
@@ -34,9 +31,9 @@ impl JustCreated {
     ///
     /// The saved attributes are always removed, even if a different thread asks. That thread may be about to
     /// modify the file, which would make them stale.
-    pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<(Attr, bool)> {
+    pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
         let file = lock(&self.0).remove(&ino).filter(|file| file.creating_thread == thread)?;
-        Some((file.attr, file.is_private))
+        Some(file.attr)
     }
 
     pub(crate) fn forget(&self, ino: Ino) {

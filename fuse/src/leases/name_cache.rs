@@ -8,11 +8,8 @@ use std::sync::OnceLock;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use kos_types::lease::TREE;
 use kos_types::limits::NAME_BYTES_MAX;
 use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
-
-use super::ttls::Outdated;
 
 /// The maximum number of cached names and directories, counted together. That many entries use a few
 /// megabytes. When the limit is reached, directories are evicted until a quarter of the room is free.
@@ -99,8 +96,6 @@ struct NameCacheState {
 #[derive(Default)]
 pub(crate) struct NameCache {
     state: Mutex<NameCacheState>,
-    /// Learns of each change after it was made, and without the lock, so that the kernel's caches can follow.
-    pub(crate) listener: OnceLock<Box<dyn Fn(Ino, Outdated) + Send + Sync>>,
 }
 
 impl NameCacheState {
@@ -140,13 +135,6 @@ impl NameCacheState {
 impl NameCache {
     fn state(&self) -> MutexGuard<'_, NameCacheState> {
         lock(&self.state)
-    }
-
-    fn update(&self, dir: Ino, outdated: Outdated, change: impl FnOnce(&mut NameCacheState)) {
-        change(&mut self.state());
-        if let Some(listener) = self.listener.get() {
-            listener(dir, outdated);
-        }
     }
 
     /// Starts or continues caching a directory, and returns its version. The caller must hold the directory's
@@ -218,19 +206,18 @@ impl NameCache {
     /// Updates a name that this mount may have changed. `target` is the name's new state, and `attr` holds
     /// the directory's new attributes. Each is `None` if it is unknown.
     pub(crate) fn changed(&self, (dir, name): (Ino, &[u8]), target: Option<NameTarget>, attr: Option<Attr>) {
-        self.update(dir, Outdated::Attributes, |state| {
-            state.make_room();
-            let Some(version) = state.dirs.get(&dir).map(|dir| dir.version) else { return };
-            state.versions += 1;
-            let next = state.versions;
-            state.change(DirVersion(dir, version), |dir| {
-                (dir.version, dir.attr) = (next, attr);
-                if dir.is_complete && target == Some(None) {
-                    dir.names.remove(name)
-                } else {
-                    dir.names.insert(name.to_vec(), target)
-                }
-            });
+        let state = &mut *self.state();
+        state.make_room();
+        let Some(version) = state.dirs.get(&dir).map(|dir| dir.version) else { return };
+        state.versions += 1;
+        let next = state.versions;
+        state.change(DirVersion(dir, version), |dir| {
+            (dir.version, dir.attr) = (next, attr);
+            if dir.is_complete && target == Some(None) {
+                dir.names.remove(name)
+            } else {
+                dir.names.insert(name.to_vec(), target)
+            }
         });
     }
 
@@ -251,47 +238,39 @@ impl NameCache {
     }
 
     pub(crate) fn end_private(&self, dir: Ino) {
-        self.update(dir, Outdated::All, |state| {
-            state.dirs.entry(dir).and_modify(|dir| (dir.is_private, dir.creates) = (false, 0));
-        });
+        self.state().dirs.entry(dir).and_modify(|dir| (dir.is_private, dir.creates) = (false, 0));
     }
 
     /// Drops a directory's cached attributes, but keeps its entries.
     pub(crate) fn forget_attr(&self, dir: Ino) {
-        self.update(dir, Outdated::Attributes, |state| {
-            state.versions += 1;
-            state.dirs.entry(dir).and_modify(|dir| (dir.version, dir.attr) = (state.versions, None));
-        });
+        let state = &mut *self.state();
+        state.versions += 1;
+        state.dirs.entry(dir).and_modify(|dir| (dir.version, dir.attr) = (state.versions, None));
     }
 
     /// Removes a directory's entries and attributes from the cache.
     pub(crate) fn forget(&self, dir: Ino) {
-        self.update(dir, Outdated::All, |state| {
-            state.forget(dir);
-        });
+        self.state().forget(dir);
     }
 
     pub(crate) fn forget_all(&self) {
-        self.update(TREE, Outdated::All, |state| {
-            (state.dirs, state.names) = (HashMap::new(), 0);
-        });
+        let state = &mut *self.state();
+        (state.dirs, state.names) = (HashMap::new(), 0);
     }
 
     /// Drops a directory's cached entries because the leader has recalled the directory's shared lease. If
     /// such recalls come too often, also pauses caching for the directory.
     pub(crate) fn recalled(&self, now: Instant, dir: Ino) {
-        self.update(dir, Outdated::All, |state| {
-            let before = state.bounces.remove(&dir).filter(|before| now < before.until + BOUNCE_WINDOW);
-            if state.forget(dir).is_some_and(|gone| gone.hits >= USEFUL_HITS) {
-                return;
-            }
-            if state.bounces.len() >= BOUNCES_MAX {
-                state.bounces.clear();
-            }
-            let pause =
-                before.map_or(Duration::ZERO, |before| (2 * before.pause).clamp(PAUSE_FIRST, PAUSE_MAX));
-            state.bounces.insert(dir, Bounce { until: now + pause, pause, lookups: 0, ctime: None });
-        });
+        let state = &mut *self.state();
+        let before = state.bounces.remove(&dir).filter(|before| now < before.until + BOUNCE_WINDOW);
+        if state.forget(dir).is_some_and(|gone| gone.hits >= USEFUL_HITS) {
+            return;
+        }
+        if state.bounces.len() >= BOUNCES_MAX {
+            state.bounces.clear();
+        }
+        let pause = before.map_or(Duration::ZERO, |before| (2 * before.pause).clamp(PAUSE_FIRST, PAUSE_MAX));
+        state.bounces.insert(dir, Bounce { until: now + pause, pause, lookups: 0, ctime: None });
     }
 
     /// Counts a lookup made while caching is paused. Returns true if the caller should check whether the

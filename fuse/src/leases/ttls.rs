@@ -55,17 +55,6 @@ const IN_FLIGHT_MAX: usize = 256;
 /// check, the mount invalidates them all instead.
 const COMPARED_MAX: usize = 16;
 
-/// The maximum number of inodes whose TTLs rest on exclusive leases instead of read leases.
-const PRIVATE_MAX: usize = 4096;
-
-/// The part of an inode's cached metadata that may no longer be used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outdated {
-    Attributes,
-    /// The attributes and the inode's names.
-    All,
-}
-
 /// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
 /// the ctime.
 type AttrVersion = (Time, u32, u32, u32, u64);
@@ -206,8 +195,6 @@ pub(crate) struct TtlTracker {
     /// When this mount last modified each directory.
     changed: HashMap<Ino, DirChange>,
     dir_changes: u64,
-    /// The inodes that may have a TTL without a read lease (see `fs::private_ttls`).
-    private: HashSet<Ino>,
     /// Set while the mount is stopping, or is being handed over to a new process. No TTLs are granted then, because
     /// no process could revoke them.
     pub(crate) is_handing_over: bool,
@@ -257,7 +244,7 @@ impl TtlTracker {
             self.threads.insert(thread, (reply.clone(), self.sequence));
         }
         if self.inodes.len() >= ENTRIES_MAX + self.inodes_kept && !self.inodes.contains_key(&attr.ino) {
-            // The table is full, so remove the inodes that have no TTL. The others are private or have a read lease,
+            // The table is full, so remove the inodes that have no TTL. The others have a read lease,
             // which bounds their number.
             self.inodes.retain(|_, inode| inode.has_ttl);
             self.inodes_kept = self.inodes.len();
@@ -368,39 +355,6 @@ impl TtlTracker {
             to_invalidate.extend(self.mark_unleased(now, key));
         }
         to_invalidate
-    }
-
-    /// Records that an inode has got a TTL under an exclusive lease. Returns the inodes whose attributes must be
-    /// invalidated to make room.
-    #[must_use]
-    pub(crate) fn note_private(&mut self, now: Instant, ino: Ino) -> Vec<Ino> {
-        let is_full = self.private.len() >= PRIVATE_MAX && !self.private.contains(&ino);
-        let evicted = if is_full { self.end_private(now, TREE, Outdated::All) } else { Vec::new() };
-        self.private.insert(ino);
-        evicted
-    }
-
-    /// Revokes the TTLs that an inode, or each inode for [`TREE`], has got under an exclusive lease.
-    #[must_use]
-    pub(crate) fn end_private(&mut self, now: Instant, ino: Ino, outdated: Outdated) -> Vec<Ino> {
-        if outdated == Outdated::Attributes {
-            return Vec::from_iter(self.private.contains(&ino).then(|| self.revoke_ttl(ino)).flatten());
-        }
-        let ended = if ino == TREE {
-            self.private.drain().collect()
-        } else {
-            Vec::from_iter(self.private.take(&ino))
-        };
-        ended.into_iter().flat_map(|ino| self.read_lease_ended(now, ino)).collect()
-    }
-
-    /// Like `grant_attr_ttl`, for a file that has had only these attributes, so that they need no confirmation.
-    pub(crate) fn grant_first_attr_ttl(&mut self, ino: Ino) -> bool {
-        self.inodes
-            .get_mut(&ino)
-            .filter(|_| !self.is_handing_over)
-            .map(|inode| inode.has_ttl = true)
-            .is_some()
     }
 
     fn revoke_ttl(&mut self, ino: Ino) -> Option<Ino> {

@@ -329,12 +329,6 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         Ok(None)
     }
 
-    /// Whether the leader has recently allowed deferred creates in the directory. It does so only for directories
-    /// that it never changes by itself.
-    fn may_defer_in(&self, _dir: Ino) -> bool {
-        false
-    }
-
     /// Whether any deferred create has been neither applied nor reported as refused.
     fn has_deferred(&self) -> bool {
         false

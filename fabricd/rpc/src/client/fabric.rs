@@ -119,10 +119,6 @@ impl Fabric for Client {
         self.queue_create(create, dir, is_exclusive)
     }
 
-    fn may_defer_in(&self, dir: Ino) -> bool {
-        self.metadata_cache.read(|cache, now| cache.deferral(now, dir).is_some())
-    }
-
     fn has_deferred(&self) -> bool {
         let queue = self.deferred();
         !queue.files.is_empty() || !queue.refused.is_empty()

@@ -20,12 +20,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if let Some(found) = self.fs.job_before_getattr(node).transpose() {
             return reply(attributes(&self.fs, found));
         }
-        if let Some((attr, is_private)) = self.fs.leases.just_created.take(node, thread) {
-            let ttl = is_private.then(|| self.fs.new_file_ttl(&attr, thread));
-            return reply(
-                attributes(&self.fs, Ok(attr))
-                    .map(|found| AttrReply { ttl: ttl.unwrap_or(found.ttl), ..found }),
-            );
+        if let Some(attr) = self.fs.leases.just_created.take(node, thread) {
+            return reply(attributes(&self.fs, Ok(attr)));
         }
         if self.fs.has_cached_attr(node) && self.fs.sole_mount().is_none() {
             return self.fs.acquire(vec![LeaseSpec::names(node, Mode::Shared)], move |fs, leased| {

@@ -261,7 +261,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             unless_fenced(opened, reply, |reply, opened| {
                 let created = created(fs, dir, flags, opened);
                 if let Some(made) = created.as_ref().ok().filter(|made| made.found.ttl.is_zero()) {
-                    fs.leases.just_created.add(context.caller.pid, &made.found.attr, fs.controls_dir(dir));
+                    fs.leases.just_created.add(context.caller.pid, &made.found.attr);
                 }
                 reply(created);
             })
