@@ -33,6 +33,8 @@ pub(crate) const TREES: [(&str, Ino); 4] =
 pub const FIND: &str = "sched/find/help";
 /// The path prefix of control files that are executable.
 const PROGRAMS: &str = "bin/";
+/// The root and `snap/` exist without any control file.
+const FIXED_NODES: usize = 2;
 /// The readdir cookie of the first entry in a control directory. `.` and `..` have lower cookies.
 const COOKIE_BASE: u64 = 16;
 
@@ -163,8 +165,8 @@ impl SizeCache {
     }
 }
 
-/// The mount's root directory and the virtual files below it. Entry 0 of `nodes` is the root. Entries can be
-/// added while mounted, but are never removed, because their positions are their inode numbers.
+/// The mount's root directory and the virtual files below it. Entry 0 of `nodes` is the root. An entry's
+/// position is its inode number.
 pub(crate) struct ControlTree {
     nodes: RwLock<Vec<(Ino, ControlNode)>>,
     /// The names of the directories whose machines have left.
@@ -198,13 +200,18 @@ impl ControlTree {
             mounted,
             owner,
         };
-        tree.add(files);
+        tree.set_files(files);
         tree
     }
 
-    /// Adds `files`, skipping paths that already exist.
-    pub(crate) fn add(&self, files: Vec<ControlFile>) {
+    /// Replaces all control files, skipping repeated paths. The order of `files` determines the inode numbers, so a later
+    /// list must extend the earlier one, apart from renaming directories that the kernel no longer knows.
+    pub(crate) fn set_files(&self, files: Vec<ControlFile>) {
         let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
+        nodes.truncate(FIXED_NODES);
+        if let ControlNode::Dir(entries) = &mut nodes[0].1 {
+            entries.retain(|&(_, ino)| index(ino).is_none_or(|at| at < FIXED_NODES));
+        }
         for file in files {
             let mut dir = 0;
             let path = file.path.clone();
@@ -412,7 +419,10 @@ mod tests {
         assert_eq!(tree.list(sys, 16).expect("lists").count(), 1, "after the first");
         assert_eq!(tree.lookup(MOUNT_ROOT, b"snap").ok(), Some(SNAP));
         // A node joins the cluster after the mount has started.
-        tree.add(vec![file("nodes/b/status"), file("sys/metrics")]);
+        tree.set_files(
+            ["sys/health", "sys/metrics", "nodes/a/status", "nodes/b/status", "sys/metrics"].map(file).into(),
+        );
+        assert_eq!(names(MOUNT_ROOT), ["mem", "jobs", "snap", "sys", "nodes"]);
         assert_eq!(names(tree.lookup(MOUNT_ROOT, b"nodes").expect("nodes")), ["a", "b"]);
         assert_eq!(tree.lookup(sys, b"metrics").ok(), Some(metrics), "existing paths stay");
         assert!(owns(sys) && owns(MOUNT_ROOT) && !owns(ROOT));

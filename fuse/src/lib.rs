@@ -49,6 +49,6 @@ pub use control::{ControlFile, FIND, PersonalControl, QueryControl, SETTINGS, Se
 pub use jobs::{jobs_table, search_table};
 pub use metrics::take_call_metrics;
 pub use mount::{
-    AddControl, FuseBackendKind, MountFlags, MountOptions, MountRecall, Mounted, detach_dead, fusermount,
+    FuseBackendKind, MountFlags, MountOptions, MountRecall, Mounted, SetControl, detach_dead, fusermount,
     mount,
 };

@@ -46,7 +46,7 @@ pub use self::attach::{detach_dead, program as fusermount};
 #[cfg(test)]
 pub(crate) use self::loop_device::SINCE as LOOP_DEVICE_SINCE;
 use self::mounted::HandOver;
-pub use self::mounted::{AddControl, MountRecall, Mounted};
+pub use self::mounted::{MountRecall, Mounted, SetControl};
 pub use self::options::{FuseBackendKind, MountFlags, MountOptions};
 
 /// Mounts the filesystem. The mount is serving requests when this returns.
@@ -236,7 +236,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
             }
         }),
         hand_over,
-        add_control: add_control(&fs),
+        set_control: set_control(&fs),
         drop_pages: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
             move || {
@@ -314,11 +314,11 @@ fn recover<F: Fabric, S: FuseBackend<F>, L>(
     recovered.map(|()| leases)
 }
 
-fn add_control<F: Fabric + 'static>(fs: &Arc<Fs<F>>) -> Arc<AddControl> {
+fn set_control<F: Fabric + 'static>(fs: &Arc<Fs<F>>) -> Arc<SetControl> {
     let fs = Arc::downgrade(fs);
     Arc::new(move |files, hidden| {
         if let Some(fs) = fs.upgrade() {
-            fs.control.add(files);
+            fs.control.set_files(files);
             fs.control.hide(hidden);
         }
     })

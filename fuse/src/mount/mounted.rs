@@ -29,9 +29,9 @@ pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
 /// Passes the mount to a new binary during an upgrade. The arguments are a timeout and a callback that
 /// replaces this process. Both functions return only if they fail. See [`Mounted::hand_over`].
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
-/// A function that adds virtual control files to the mount. It skips paths that already exist.
-/// Its second argument has the names of all directories to hide.
-pub type AddControl = dyn Fn(Vec<ControlFile>, HashSet<String>) + Send + Sync;
+/// A function that replaces the mount's control files, whose order determines their inode numbers. Its second argument
+/// has the names of all directories to hide.
+pub type SetControl = dyn Fn(Vec<ControlFile>, HashSet<String>) + Send + Sync;
 
 /// A safety margin that is used when a second mount joins the filesystem. This mount then waits for the
 /// kernel's cached names and attributes to expire, and adds the margin to that wait.
@@ -66,7 +66,7 @@ pub struct Mounted {
     pub(super) free_orphans: Box<dyn Fn() + Send + Sync>,
     pub(super) flush_inherited_caches: Box<dyn Fn() + Send + Sync>,
     pub(super) hand_over: Box<HandOver>,
-    pub(super) add_control: Arc<AddControl>,
+    pub(super) set_control: Arc<SetControl>,
     pub(super) _namespace: File,
     /// A channel for waiting until the FUSE backend has stopped. It disconnects once the backend has exited
     /// and has dropped its reference to the `Fabric`.
@@ -164,10 +164,10 @@ impl Mounted {
         (self.hand_over)(timeout, exec)
     }
 
-    /// Returns a function that adds control files to the running mount.
+    /// Returns a function that replaces the control files of the running mount.
     #[must_use]
-    pub fn add_control(&self) -> Arc<AddControl> {
-        Arc::clone(&self.add_control)
+    pub fn set_control(&self) -> Arc<SetControl> {
+        Arc::clone(&self.set_control)
     }
 
     /// Commits all writes so far and makes them durable.

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_fuse::{
-    AddControl, ControlFile, FIND, PersonalControl, QueryControl, SETTINGS, SettingsEdit, WriteControl,
+    ControlFile, FIND, PersonalControl, QueryControl, SETTINGS, SetControl, SettingsEdit, WriteControl,
 };
 use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo, cluster_files};
@@ -19,6 +19,9 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The interval at which every mount of a cluster refreshes its list of nodes. It is long, because a cluster
 /// can have many machines that only mount.
 const REFRESH_PERIOD: Duration = Duration::from_secs(30);
+
+/// Beyond this number of departed job-only machines, a new machine takes over the place of a departed one in the list.
+const DEPARTED_MAX: usize = 64;
 
 /// The control files on this mount. A file's position in the list determines its inode number.
 pub(crate) type ControlFileList = Arc<Mutex<Vec<ControlInfo>>>;
@@ -71,6 +74,20 @@ fn job_machines(files: &[ControlInfo]) -> HashSet<String> {
     names.filter(|name| name.starts_with(kos_rpc::WORKER_PREFIX)).map(str::to_owned).collect()
 }
 
+/// Adds files to the list without moving any. New job-only machines take the places of `departed` ones if there are many.
+fn extend(shown: &mut Vec<ControlInfo>, mut new: Vec<ControlInfo>, departed: &HashSet<String>) {
+    for (old, machine) in departed.iter().skip(DEPARTED_MAX).zip(job_machines(&new)) {
+        let prefix = format!("nodes/{old}/");
+        for info in shown.iter_mut() {
+            if let Some(file) = info.path.strip_prefix(&prefix) {
+                info.path = format!("nodes/{machine}/{file}");
+                new.retain(|other| other.path != info.path);
+            }
+        }
+    }
+    shown.extend(new);
+}
+
 fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) -> Result<()> {
     client.write_control(&edit.path(path), bytes)
 }
@@ -93,7 +110,7 @@ pub(crate) fn watch_for_new_files(
     client: Arc<Client>,
     data_dir: PathBuf,
     shown: ControlFileList,
-    add: Arc<AddControl>,
+    set: Arc<SetControl>,
 ) {
     thread::spawn(move || {
         let (mut known, mut refreshed, mut has_grown) = (None, Instant::now(), false);
@@ -109,17 +126,39 @@ pub(crate) fn watch_for_new_files(
                 let mut shown = lock(&shown);
                 let departed = &job_machines(&shown) - &job_machines(&new);
                 // A new leader does not list a machine until that machine has reconnected.
-                hidden = if term == known { departed } else { &departed & &hidden };
+                let now_hidden = if term == known { departed } else { &departed & &hidden };
                 new.retain(|info| shown.iter().all(|old| old.path != info.path));
-                add(files(&client, &data_dir, &new), hidden.clone());
                 has_grown = !new.is_empty();
+                // These names were hidden a period ago, so the kernel no longer caches them.
+                extend(&mut shown, new, &(&now_hidden & &hidden));
+                if has_grown || now_hidden != hidden {
+                    hidden = &now_hidden & &job_machines(&shown);
+                    set(files(&client, &data_dir, &shown), hidden.clone());
+                }
                 if reconnects {
                     refreshed = Instant::now();
                 }
-                shown.extend(new);
                 known = term;
             }
             thread::sleep(PERIOD);
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_stops_growing_as_job_only_machines_come_and_go() {
+        let info = |path| ControlInfo { path, live: false, writable: false };
+        let mut shown = vec![info("sys/health".to_owned())];
+        for number in 0..10 * DEPARTED_MAX {
+            let new = ["status", "labels"].map(|file| info(format!("nodes/worker-{number}/{file}")));
+            let departed = job_machines(&shown);
+            extend(&mut shown, new.to_vec(), &departed);
+            assert!(shown.windows(2).any(|pair| pair == new), "machine {number}");
+        }
+        assert_eq!((shown.len(), shown[0].path.as_str()), (1 + 2 * (DEPARTED_MAX + 1), "sys/health"));
+    }
 }

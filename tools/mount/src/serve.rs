@@ -233,7 +233,7 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
         Arc::clone(client),
         data_dir.to_owned(),
         Arc::clone(&control),
-        mounted.add_control(),
+        mounted.set_control(),
     );
     let _reports = report::start(Arc::clone(client));
     let _history = history::start(Arc::clone(client));
