@@ -92,6 +92,7 @@ pub(crate) struct RemoteNode {
     version: Mutex<Option<String>>,
     /// The node's rack. Nodes in the same rack may fail together.
     rack: Mutex<Rack>,
+    has_told_rack: AtomicBool,
     /// The shard bytes sent to the node since its last status report.
     pub(super) sent: AtomicU64,
 }
@@ -136,6 +137,7 @@ impl RemoteNode {
             host: Mutex::default(),
             version: Mutex::default(),
             rack: Mutex::default(),
+            has_told_rack: AtomicBool::new(false),
             sent: AtomicU64::new(0),
         })
     }
@@ -379,15 +381,15 @@ impl RemoteNode {
                     status.failed_dirs,
                     is_known && before.failed_dirs == status.failed_dirs,
                 );
+                if !is_known || !self.has_told_rack.load(Ordering::Relaxed) {
+                    self.poll_rack();
+                }
                 if is_known {
                     return NodeHealthEvent::None;
                 }
-                // After an error, the previous host name and rack stay in use.
+                // After an error, the previous host name stays in use.
                 if let Ok(host) = self.client.hostname(SHORT_TIMEOUT) {
                     *lock(&self.host) = host;
-                }
-                if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT) {
-                    *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
                 }
                 // Only the leader's machine can be the last one of its cluster.
                 if self.is_local
@@ -402,6 +404,15 @@ impl RemoteNode {
                 lock(&self.health).on_return()
             }
             Err(e) => self.mark_unreachable(&e),
+        }
+    }
+
+    /// After an error, the previous rack stays in use, and the next poll asks again.
+    fn poll_rack(&self) {
+        let told = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT);
+        self.has_told_rack.store(told.is_ok(), Ordering::Relaxed);
+        if let Ok(rack) = told {
+            *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
         }
     }
 
