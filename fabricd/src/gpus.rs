@@ -1,11 +1,11 @@
 //! Discovers this machine's GPUs. For NVIDIA, the device files in `/dev` determine which GPUs are available.
 //! Their details come from the NVML library or, without it, from `/proc`.
 //!
-//! `sysfs` discovers AMD's and Intel's GPUs, `usage` reports current usage, `health` detects faults, and
+//! `sysfs` discovers AMD's and Intel's GPUs, `usage` reports current usage, `faults` detects faults, and
 //! `drained` lists the GPUs that an administrator has taken out of service.
 
 mod drained;
-mod health;
+mod faults;
 mod nvml;
 mod opencl_cpu;
 mod sysfs;
@@ -22,7 +22,7 @@ use crate::machine::{self, names};
 use timed_query::TimedQuery;
 
 pub use drained::{drain, drained};
-pub use health::{GpuFaults, GpuHealth};
+pub use faults::{GpuFaults, GpuHealth};
 pub use usage::{metrics, samples, usage_text};
 
 const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use kos_core::cluster::{
     CONNECTIVITY_CHECK_AFTER, ClusterEntry, ClusterState, LeaderEffect, LeaderEvent, LeaderStateMachine,
     PendingResponse, REPLACE_REPLICA_AFTER, ReplicaProgress, ReplicaTask, ReplicationChannel,
-    ReplicationRequest, placement,
+    ReplicationRequest, roles,
 };
 use kos_raft::{RaftEvent, now};
 use kos_types::lease::ClientClock;
@@ -68,7 +68,7 @@ impl LeaderHandle {
             return Some(stall_message(node));
         }
         let state = self.cluster_state()?;
-        let wanted = placement::replicas(&state, &BTreeSet::new(), &self.0.shards_only);
+        let wanted = roles::replicas(&state, &BTreeSet::new(), &self.0.shards_only);
         let is_ready = |node: &&NodeId| **node == self.0.node_id || self.0.queues.has_cluster_files(**node);
         let ready = state.in_sync.iter().filter(is_ready).count();
         let consequence = match wanted.len() {
@@ -574,8 +574,8 @@ impl ReplicaInner {
         self.check_progress(term, &answering);
         let current = raft.voters();
         let (replicas, voters) = (
-            placement::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER), &self.shards_only),
-            placement::voters(&cluster_state, &current, &answering),
+            roles::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER), &self.shards_only),
+            roles::voters(&cluster_state, &current, &answering),
         );
         if now >= since + MIN_TENURE {
             if let Err(e) = self.search_better_leader(&all, &unreachable_for(missed)) {
@@ -588,7 +588,7 @@ impl ReplicaInner {
                 self.queues.has_cluster_files(*node) && (current.len() == 1 || current.contains(node))
             };
             let ready = answering.iter().copied().filter(can_lead).collect();
-            let successor = placement::successor(&cluster_state, &ready, &lock(&self.in_maintenance));
+            let successor = roles::successor(&cluster_state, &ready, &lock(&self.in_maintenance));
             if let Some(successor) = successor.filter(|_| is_settled) {
                 self.step_leader(LeaderEvent::BetterConnected(successor));
             }

@@ -31,7 +31,7 @@ impl MetadataServer {
             !node.is_drained()
                 && state
                     .as_ref()
-                    .is_some_and(|state| kos_core::cluster::placement::is_drained(state, node.client.node()))
+                    .is_some_and(|state| kos_core::cluster::roles::is_drained(state, node.client.node()))
         };
         if self.nodes().has_unlisted() {
             Some("a node came back and is being checked for missing shards")

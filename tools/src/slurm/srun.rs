@@ -8,7 +8,7 @@ use super::step::allocation::Allocation;
 use super::step::ledger::{RunningStep, StepRecord};
 use super::step::messages::{Input, Launch, TaskLaunch};
 use super::step::output::{Destination, OutputStyle, StepOutput};
-use super::step::placement::{GpuRequest, JobShape, StepPlan, StepRequest};
+use super::step::plan::{GpuRequest, JobShape, StepPlan, StepRequest};
 use super::step::{environment, server, supervisor, terminal};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::file_pattern::{PatternValues, StepValues, fill_for_step};

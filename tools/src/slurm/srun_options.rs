@@ -1,7 +1,7 @@
 //! Parses and validates the options of `srun`.
 
 use super::options::{self, ParsedArgs};
-use super::step::placement::{GpuRequest, StepRequest};
+use super::step::plan::{GpuRequest, StepRequest};
 use super::step::supervisor::StepLimits;
 use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{file_pattern, time_limit_secs};

@@ -9,7 +9,7 @@
 //!
 //! | Rule | Implemented in |
 //! |---|---|
-//! | Which machines hold replicas and vote | [`placement`] |
+//! | Which machines hold replicas and vote | [`roles`] |
 //! | Identifying changes and detecting divergence | [`TermHistory`] |
 //! | Appends, resyncs and recovery after a reboot | [`ReplicaStateMachine`] |
 //! | Acknowledgements, takeover, leadership transfer and the in-sync set | [`LeaderStateMachine`] |
@@ -23,8 +23,8 @@ mod entry;
 mod history;
 mod leader;
 mod lease;
-pub mod placement;
 mod replica;
+pub mod roles;
 mod state;
 
 pub use entry::ClusterEntry;
@@ -81,5 +81,5 @@ const LEADER_TRANSFER_TIMEOUT: u64 = 1000 * MS;
 /// successor that can reach more machines.
 pub const CONNECTIVITY_CHECK_AFTER: u64 = 2000 * MS;
 /// How long a machine may be unreachable before its metadata replica is moved to another machine. The move
-/// lets the cluster survive a further failure. See [`placement::replicas`].
+/// lets the cluster survive a further failure. See [`roles::replicas`].
 pub const REPLACE_REPLICA_AFTER: u64 = 60_000 * MS;

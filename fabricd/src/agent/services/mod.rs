@@ -8,10 +8,10 @@
 //!
 //! The leader sends the routes to all instances. While there is no leader, the last routes stay in use.
 //!
-//! The submodule `table` holds the routes, `health` checks local instances, `proxy` sets up connections, and
+//! The submodule `table` holds the routes, `checks` checks local instances, `proxy` sets up connections, and
 //! `relay` copies their data.
 
-mod health;
+mod checks;
 mod link;
 mod listener;
 mod proxy;
@@ -90,7 +90,7 @@ impl ServiceProxy {
         service.door = format!("kosfs-{}", random_token()?);
         self.table.add(attempt, service.clone(), random_token()?);
         let (table, service) = (Arc::clone(&self.table), service.clone());
-        let watch = move || health::watch(&service, |health, error| table.set_health(attempt, health, error));
+        let watch = move || checks::watch(&service, |health, error| table.set_health(attempt, health, error));
         thread::Builder::new()
             .name("health".into())
             .spawn(watch)

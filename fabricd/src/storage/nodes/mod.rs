@@ -4,8 +4,8 @@
 //! Reads and writes bypass an unreachable node immediately. After a minute, the node is marked *out*, and its shards
 //! count as missing. `rebuild_delay` decides when they are rebuilt, because the node may still come back.
 
-mod health;
-mod placement;
+mod domains;
+mod remote_node;
 mod repair;
 mod requests;
 mod state;
@@ -21,13 +21,13 @@ use std::time::Duration;
 use kos_rpc::{ClusterTerm, Identity, MachinePart, MemberEntry};
 use kos_types::{Class, Error, Kind, NodeId, Result, StripeId, lock};
 
-use self::health::SHORT_TIMEOUT;
+use self::remote_node::SHORT_TIMEOUT;
 use crate::local::location::{Destination, TierId};
 use crate::storage::machines::Machines;
 use crate::storage::rebuild_delay::RebuildHold;
 
-pub(crate) use self::health::RemoteNode;
-pub(crate) use self::placement::Domains;
+pub(crate) use self::domains::Domains;
+pub(crate) use self::remote_node::RemoteNode;
 pub(crate) use self::requests::PendingShardWrite;
 pub(crate) use self::state::{NodeCondition, NodeHealth, NodeHealthEvent};
 

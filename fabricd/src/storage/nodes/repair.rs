@@ -7,7 +7,7 @@ use kos_rpc::{RepairTask, ShardSource};
 use kos_types::{NodeId, Result};
 
 use super::RemoteNodes;
-use super::health::SHORT_TIMEOUT;
+use super::remote_node::SHORT_TIMEOUT;
 use crate::local::location::ShardLocation;
 
 /// The time that a node has to read a shard's sources and to store the shard.

@@ -9,7 +9,7 @@ use kos_rpc::{PendingShardResponse, ShardName, TierBytes, TierMove};
 use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId, lock, map_unordered};
 
 use super::RemoteNodes;
-use super::health::{CHECK_INTERVAL, RemoteNode, SHORT_TIMEOUT, SLOW_MAX};
+use super::remote_node::{CHECK_INTERVAL, RemoteNode, SHORT_TIMEOUT, SLOW_MAX};
 use crate::local::location::ShardLocation;
 use crate::storage::stragglers::{SYNC_TIMEOUT, Stragglers};
 

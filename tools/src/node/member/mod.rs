@@ -4,13 +4,13 @@
 //! - `start`, `mount` and `agents` control the member's processes, and `supervise` keeps them running.
 //! - `local` runs several members on one machine.
 //! - `convert`, `rejoin` and `recover` turn a data directory into that of a working member.
-//! - `health` and `leaderless` check the member for `kos status`.
+//! - `status` and `leaderless` check the member for `kos status`.
 
 pub(crate) mod address;
 mod agents;
 mod convert;
-pub(crate) mod health;
 mod leaderless;
+pub(crate) mod status;
 
 mod local;
 pub(crate) mod local_metadata;

@@ -3,7 +3,7 @@
 use super::allocation::{Allocation, is_job_variable};
 use super::ledger::StepRecord;
 use super::messages::{Environment, Launch};
-use super::placement::StepPlan;
+use super::plan::StepPlan;
 use kos_core::job::is_exportable;
 use kos_types::image::VARIABLES_OF_IMAGE;
 use kos_types::resource_limits;

@@ -8,7 +8,7 @@
 //! - `lock` and `queue`: lock files for creating a step, and for waiting for resources.
 
 use super::mailbox::{self, is_gone};
-use super::placement::NodeShare;
+use super::plan::NodeShare;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};

@@ -1,6 +1,6 @@
 //! Job steps. A *step* is one call of `srun`, which runs a program as one or more *tasks* on a job's nodes.
 //!
-//! `srun` chooses the nodes (`placement`), records the step in the job's directory (`ledger`), and supervises
+//! `srun` chooses the nodes (`plan`), records the step in the job's directory (`ledger`), and supervises
 //! it (`supervisor`). It starts the tasks of its own node itself (`tasks`). On every other node, a *step
 //! server* (`server`) starts them. `srun` and the servers exchange messages through files (`mailbox`).
 
@@ -10,7 +10,7 @@ pub(super) mod ledger;
 mod mailbox;
 pub(super) mod messages;
 pub(super) mod output;
-pub(super) mod placement;
+pub(super) mod plan;
 pub(super) mod server;
 pub(super) mod supervisor;
 mod tasks;

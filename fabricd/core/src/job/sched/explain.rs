@@ -10,10 +10,10 @@ use core::cmp::Reverse;
 use kos_types::utc;
 
 use super::accounts::QuotaAccounts;
+use super::allocator::NodeAllocator;
 use super::forecast::Forecast;
 use super::hosts::nodes_on_host;
 use super::memory::SchedulerMemory;
-use super::placement::NodeAllocator;
 use super::policy::SchedulingPolicy;
 use super::resources::{ResourceVector, format_gpus};
 use super::view::{NodeView, SchedState, SchedTask};

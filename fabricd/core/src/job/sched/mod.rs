@@ -11,13 +11,14 @@
 //! - `policy` defines the settings.
 //! - `order` sorts the tasks.
 //! - `pass` assigns cores, memory and GPUs to the sorted tasks.
-//! - `placement` chooses nodes.
+//! - `allocator` chooses nodes.
 //! - `accounts` enforces quotas.
 //! - `locality` favors nodes that have cached a task's input.
 //! - `backfill` keeps large tasks from starving.
 //! - `sim` runs the scheduler on a simulated cluster.
 
 mod accounts;
+mod allocator;
 mod backfill;
 mod explain;
 mod fair;
@@ -29,7 +30,6 @@ mod memory;
 mod mlfq;
 mod order;
 mod pass;
-mod placement;
 mod policy;
 mod priority;
 mod racks;
@@ -44,6 +44,7 @@ use alloc::vec::Vec;
 
 use locality::LocalityState;
 
+pub use allocator::PlacementStrategy;
 pub use explain::{estimated_remaining_ms, format_estimate, is_unschedulable, reasons, why};
 pub use fair::FairShare;
 pub use gang::min_node_count;
@@ -51,7 +52,6 @@ pub use hosts::{add_host_aliases, is_named};
 pub use locality::LocalityLookup;
 pub use memory::SchedulerMemory;
 pub use mlfq::Mlfq;
-pub use placement::PlacementStrategy;
 pub use policy::{QueueOrder, SchedulingPolicy};
 pub use priority::PriorityConfig;
 pub use reserve::CpuReservation;

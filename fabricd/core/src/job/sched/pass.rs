@@ -11,10 +11,10 @@ use alloc::vec::Vec;
 use kos_types::JobId;
 
 use super::accounts::QuotaAccounts;
+use super::allocator::NodeAllocator;
 use super::gang::{self, Gangs};
 use super::locality::LocalityState;
 use super::memory::LocalityWait;
-use super::placement::NodeAllocator;
 use super::policy::SchedulingPolicy;
 use super::resources::ResourceVector;
 use super::view::{

@@ -11,9 +11,9 @@ use core::fmt;
 use kos_types::{Result, quoted};
 use toml::de::DeValue;
 
+use super::allocator::PlacementStrategy;
 use super::fair::FairShare;
 use super::mlfq::Mlfq;
-use super::placement::PlacementStrategy;
 use super::priority::PriorityConfig;
 use super::reserve::CpuReservation;
 use crate::bounded_toml;

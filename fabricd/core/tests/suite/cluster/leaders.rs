@@ -2,7 +2,7 @@
 
 use kos_core::cluster::{
     CONNECTIVITY_CHECK_AFTER, ClusterEntry, LeaderEffect, LeaderEvent, LeaderStateMachine, PendingResponse,
-    REPLACE_REPLICA_AFTER, ReplicationChannel, ReplicationRequest, placement,
+    REPLACE_REPLICA_AFTER, ReplicationChannel, ReplicationRequest, roles,
 };
 use kos_types::NodeId;
 
@@ -235,8 +235,8 @@ impl ClusterSim {
         let answers =
             |node: &NodeId| process.acked.get(node).is_some_and(|&at| own <= at + CONNECTIVITY_CHECK_AFTER);
         let answering = (0..self.machines.len()).map(node).filter(answers).chain([node(m)]).collect();
-        let replicas = placement::replicas(&disk.cluster_state, &unreachable, &[].into());
-        let voters = placement::voters(&disk.cluster_state, &self.raft.voters, &answering);
+        let replicas = roles::replicas(&disk.cluster_state, &unreachable, &[].into());
+        let voters = roles::voters(&disk.cluster_state, &self.raft.voters, &answering);
         let term = leader.term();
         if replicas != disk.cluster_state.copies {
             self.propose(m, Proposal::Entry(ClusterEntry::Copies { term, nodes: replicas }));

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, placement};
+use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, roles};
 use kos_types::{Kind, NodeId};
 
 const DAY: u64 = 24 * 3600;
@@ -67,7 +67,7 @@ fn replica_of_a_removed_machine_is_replaced_at_once() {
     let mut state = cluster(&[None; 4]);
     converge_placement(&mut state, &[]);
     state.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Gone, now: 5 }).expect("removes");
-    let replicas = placement::replicas(&state, &nodes(&[]), &nodes(&[]));
+    let replicas = roles::replicas(&state, &nodes(&[]), &nodes(&[]));
     state.apply(ClusterEntry::Copies { term: 3, nodes: replicas }).expect("valid replicas");
     assert_eq!(state.copies, nodes(&[1, 2, 4]));
 }
@@ -91,7 +91,7 @@ fn recovered_cluster_has_higher_terms() {
     let state = cluster(&[None; 3]);
     let alone = state.successor_cluster(2, NodeId(3));
     assert_eq!(
-        (alone.id, alone.in_sync.clone(), placement::voters(&alone, &nodes(&[3]), &nodes(&[3]))),
+        (alone.id, alone.in_sync.clone(), roles::voters(&alone, &nodes(&[3]), &nodes(&[3]))),
         (2, nodes(&[3]), nodes(&[3]))
     );
     assert!(alone.term(1) > state.term(3));
@@ -126,7 +126,7 @@ fn version_rises_a_week_after_all_support_it() {
 /// round, it treats every reachable replica as having caught up with the leader.
 fn converge_placement(state: &mut ClusterState, unreachable: &[u16]) -> BTreeSet<NodeId> {
     for _ in 0..3 {
-        state.copies = placement::replicas(state, &nodes(unreachable), &nodes(&[]));
+        state.copies = roles::replicas(state, &nodes(unreachable), &nodes(&[]));
         state.in_sync = state.copies.iter().filter(|node| !unreachable.contains(&node.0)).copied().collect();
     }
     state.copies.clone()
@@ -147,11 +147,11 @@ fn replicas_are_placed_to_survive_the_next_failure() {
 
     let mut four = cluster(&[None; 4]);
     converge_placement(&mut four, &[]);
-    assert_eq!(placement::replicas(&four, &nodes(&[2]), &nodes(&[])), nodes(&[1, 3, 4]));
+    assert_eq!(roles::replicas(&four, &nodes(&[2]), &nodes(&[])), nodes(&[1, 3, 4]));
     four.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Drained, now: 5 })
         .expect("it is drained");
     assert_eq!(
-        placement::replicas(&four, &nodes(&[]), &nodes(&[])),
+        roles::replicas(&four, &nodes(&[]), &nodes(&[])),
         nodes(&[1, 2, 3, 4]),
         "it stays until the new one is in sync"
     );
@@ -172,10 +172,10 @@ fn replicas_are_spread_across_racks() {
 fn one_of_two_machines_votes_and_three_of_three() {
     let mut state = cluster(&[None; 2]);
     converge_placement(&mut state, &[]);
-    assert_eq!(placement::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1]));
+    assert_eq!(roles::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1]));
     let mut state = cluster(&[None; 3]);
     converge_placement(&mut state, &[]);
-    assert_eq!(placement::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1, 2, 3]));
+    assert_eq!(roles::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1, 2, 3]));
 }
 
 /// Sample Raft entries and a sample cluster state, as encoded at cluster version 1. Later binaries must read
@@ -209,9 +209,8 @@ fn newer_encoding_is_rejected_with_upgrade_hint() {
 fn only_answering_machines_become_voters() {
     let mut state = cluster(&[None; 5]);
     (state.copies, state.in_sync) = (nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2]));
-    let voters = |state: &ClusterState, current, answering| {
-        placement::voters(state, &nodes(current), &nodes(answering))
-    };
+    let voters =
+        |state: &ClusterState, current, answering| roles::voters(state, &nodes(current), &nodes(answering));
     assert_eq!(voters(&state, &[1], &[1, 2]), nodes(&[1]));
     assert_eq!(voters(&state, &[1], &[1, 2, 4]), nodes(&[1, 2, 4]));
     assert_eq!(voters(&state, &[1, 2, 4], &[1, 2]), nodes(&[1, 2, 4]), "an unreachable voter keeps its vote");
@@ -227,16 +226,16 @@ fn only_answering_machines_become_voters() {
 fn drained_leader_keeps_its_replica_until_it_has_a_successor() {
     let mut state = cluster(&[None; 4]);
     converge_placement(&mut state, &[]);
-    assert_eq!(placement::successor(&state, &state.copies, &nodes(&[])), None);
-    assert_eq!(placement::successor(&state, &state.copies, &state.copies), None, "all are in maintenance");
+    assert_eq!(roles::successor(&state, &state.copies, &nodes(&[])), None);
+    assert_eq!(roles::successor(&state, &state.copies, &state.copies), None, "all are in maintenance");
     for node in [1, 2] {
         state
             .apply(ClusterEntry::State { node: NodeId(node), state: MachineRole::Drained, now: 5 })
             .expect("drains");
     }
-    assert_eq!(placement::successor(&state, &state.copies, &nodes(&[])), Some(NodeId(3)));
-    assert_eq!(placement::successor(&state, &nodes(&[1, 2]), &nodes(&[])), None);
-    assert_eq!(placement::successor(&state, &state.copies, &nodes(&[3])), None);
+    assert_eq!(roles::successor(&state, &state.copies, &nodes(&[])), Some(NodeId(3)));
+    assert_eq!(roles::successor(&state, &nodes(&[1, 2]), &nodes(&[])), None);
+    assert_eq!(roles::successor(&state, &state.copies, &nodes(&[3])), None);
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 3, 4]));
     state.apply(ClusterEntry::Leads { term: 4, node: NodeId(3) }).expect("a later term");
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[3, 4]));
