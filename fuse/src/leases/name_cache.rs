@@ -4,7 +4,6 @@
 //! more than the cache saves, so caching is paused for that directory.
 
 use std::collections::HashMap;
-use std::sync::OnceLock;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 

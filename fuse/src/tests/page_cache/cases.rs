@@ -37,7 +37,10 @@ fn flush_does_not_wait_for_requests_that_need_the_lease_of_a_dead_mount() {
             scope.spawn(|| file.write(page_bytes(), b"x").expect("a write"));
             (0..=u64::from(!maps_direct)).for_each(|index| await_lock(here, ino, index));
             let (cache, (flushed, flushes)) = (&here.cache, mpsc::channel());
-            scope.spawn(move || flushed.send(cache.flush_all()));
+            scope.spawn(move || {
+                cache.flush_all();
+                flushed.send(())
+            });
             flushes.recv_timeout(DEADLINE / 2).expect("the flush ends");
             dead.fabric.fence();
         });

@@ -113,7 +113,9 @@ impl Descriptor {
                 let absent = (index..index + window).take_while(|&other| {
                     let page = file.page(other);
                     let is_absent = page.data.is_none() && page.lock.is_none();
-                    page.lock = page.lock.or(is_absent.then_some("a read"));
+                    if is_absent {
+                        page.lock = Some("a read");
+                    }
                     is_absent
                 });
                 Some(Err(index..index + absent.count() as u64))
