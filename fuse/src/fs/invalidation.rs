@@ -85,7 +85,9 @@ impl<F: Fabric> KernelCaches<F> {
         }
         while let Some(piece) = pieces.pop().filter(|_| self.is_needed(cause)) {
             let remainder = Cell::new(Vec::new());
-            let is_not_the_write = || !locked.is_left_to_a_write(ino, piece);
+            // A recall admits the write instead, so that it never mistakes a slow write-back for the write's lock.
+            let is_not_the_write =
+                || matches!(cause, Cause::Recall(_)) || !locked.is_left_to_a_write(ino, piece);
             let write_lock = LOCKED_BY_WRITE_AFTER * overload_factor();
             let leave_to_write = when_blocked(write_lock, is_not_the_write, || ControlFlow::Break(()));
             let unblock = self.unblock(ino, piece, cause);
