@@ -98,11 +98,12 @@ impl DaemonView {
             let _ = writeln!(text, "{}{name} {value}", metric_header(name, "counter"));
         }
         let redundancy = self.node.redundancy();
+        let stalled_nodes = self.node.storage_nodes().iter().filter(|one| one.is_stalled).count();
         let failed_elsewhere: u64 =
             self.nodes_with_failed_disks().map(|one| u64::from(one.status.failed_dirs)).sum();
         for (name, value) in [
             ("kos_places_failed", self.node.failed_shard_dirs() as u64 + failed_elsewhere),
-            ("kos_places_silent", self.node.stalled_shard_dirs() as u64),
+            ("kos_places_silent", (self.node.stalled_shard_dirs() + stalled_nodes) as u64),
             ("kos_stripes_under_replicated", redundancy.under_replicated),
             ("kos_stripes_under_spread", redundancy.under_spread),
             ("kos_stripes_lost", redundancy.lost),

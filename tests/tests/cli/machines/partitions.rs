@@ -133,8 +133,7 @@ fn write_past_a_hung_disk(count: usize) {
     wait_for("the node's status file", || hung.root().join("var/lib/kosfs/status.json").exists());
     wait_for("all nodes", || writer.status()["nodes_up"] == count);
     let data = Rng::new(11).bytes(3 << 20);
-    // Alternate large and small files to cover both write paths. The mount sends a large file's shards
-    // directly to the nodes, but sends a small file through the leader.
+    // Alternate large and small files, because the mount confirms their stripes in different ways.
     let files = || (0..10).map(|nth| (format!("file-{nth}"), &data[..[data.len(), 70_000][nth % 2]]));
     let (frozen, began) = (FrozenDisk::new(hung), Instant::now());
     for (name, bytes) in files() {
@@ -150,6 +149,9 @@ fn write_past_a_hung_disk(count: usize) {
     wait_for("the event", || events().contains("receives no new shards: its disk does not answer"));
     let message = format!("the disk of node {count} does not answer");
     wait_for("the status", || writer.try_kos(&["status"]).1.contains(&message));
+    wait_for("the metric", || {
+        writer.expect(&["cat", "/kos/sys/metrics"]).contains("\nkos_places_silent 1\n")
+    });
     drop(frozen);
     let is_back = |after: &str| after.contains(" is reachable");
     wait_for("the disk to recover", || events().rsplit("receives no new shards").next().is_some_and(is_back));
