@@ -121,7 +121,11 @@ fn cancel_all(place: &MountSelector) -> Outcome {
         let is_complete = std::mem::replace(&mut had_none, own.is_empty()) && had_none;
         own.retain(|&id| cancelled.insert(id));
         if own.is_empty() {
-            if is_complete || last_cancel.elapsed() > STOP_TIMEOUT {
+            if is_complete {
+                return Ok(exit);
+            }
+            if !had_none && last_cancel.elapsed() > STOP_TIMEOUT {
+                print_error("some cancelled jobs have not stopped yet; `kos ps` lists them");
                 return Ok(exit);
             }
             if !had_none {
