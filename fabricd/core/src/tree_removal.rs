@@ -21,8 +21,9 @@ const STICKY: u32 = 0o1000;
 const PERMISSIONS: u32 = 0o7777;
 
 /// Entries that one lease request covers. A directory follows its contents.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct RemovalBatch {
+    top: Ino,
     /// Each entry with its directory.
     pub entries: Vec<(Ino, Dirent)>,
     /// The directories that lose entries or are removed.
@@ -66,7 +67,13 @@ impl RemovalBatch {
         top: Ino,
         cookies: BTreeMap<Ino, u64>,
     ) -> Result<Self> {
-        let mut batch = Self::default();
+        let mut batch = Self {
+            top,
+            entries: Vec::new(),
+            dirs: BTreeSet::new(),
+            cookies: BTreeMap::new(),
+            is_last: false,
+        };
         batch.is_last = batch.walk(tables, user, (top, 1), &cookies)? != WalkEnd::BatchFull;
         Ok(batch)
     }
@@ -116,7 +123,7 @@ impl RemovalBatch {
     /// `Stale` if a directory was deleted, `Io`.
     pub fn commands<T: MetadataRead>(&self, tables: &T, user: &Viewer) -> Result<Option<Vec<Op>>> {
         for &dir in &self.dirs {
-            if !may_empty(tables, user, dir)? {
+            if !may_empty(tables, user, dir)? || !read::is_below(tables, dir, self.top)? {
                 return Ok(None);
             }
         }

@@ -87,3 +87,16 @@ fn a_batch_is_dropped_if_its_directories_have_changed() {
         assert_eq!(batch.commands(&fs.tables, &user), Ok(None));
     }
 }
+
+#[test]
+fn a_directory_that_has_left_the_tree_keeps_its_files() {
+    let mut fs = Fs::new();
+    let top = fs.create(ROOT, "top", FileKind::Dir);
+    let dir = fs.create(top, "dir", FileKind::Dir);
+    for number in 0..300 {
+        fs.create(dir, &number.to_string(), FileKind::File);
+    }
+    let batch = RemovalBatch::plan(&fs.tables, &Viewer::ROOT, top, BTreeMap::new()).expect("plans");
+    fs.rename((top, "dir"), (ROOT, "kept"), RenameMode::Replace).expect("renames");
+    assert_eq!(batch.commands(&fs.tables, &Viewer::ROOT), Ok(None));
+}
