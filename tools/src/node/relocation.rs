@@ -42,6 +42,13 @@ fn make_planned_move(named: &DataDir, first: DataDir) -> Outcome<DataDir> {
     if !daemon::all(&first).map_err(failed)?.is_empty()
         || !MountServer::all(&first).map_err(failed)?.is_empty()
     {
+        if disks.all()[0].is_draining {
+            print_error(format_args!(
+                "the node stays in {}, because kosfs processes still use that directory; unmount this machine's other \
+                 kosfs mounts, and then run `kos down` and `kos up`",
+                first.path.display()
+            ));
+        }
         return Ok(first);
     }
     let Some(to) = choose_target(named, &first, &disks)? else { return Ok(first) };

@@ -231,6 +231,21 @@ fn first_disk_of_a_member_can_be_drained() {
 }
 
 #[test]
+fn node_says_that_another_mount_keeps_it_on_a_draining_first_disk() {
+    let (machines, _switch) = cluster_with_data(3, b"data");
+    let machine = &machines[1];
+    machine.expect(&["mount", "-t", "kosfs", "10.77.0.1:/mem", "/mnt"]);
+    machine.kos(&["disk", "drain", FIRST]);
+    machine.kos(&["down"]);
+    let (code, output) = machine.try_kos(&["up"]);
+    assert!(code == Some(0) && output.contains("unmount this machine's other kosfs mounts"), "{output}");
+    machine.expect(&["umount", "/mnt"]);
+    machine.shut_down();
+    machine.kos(&["up"]);
+    wait_for("the drain", || machine.disk_status(FIRST)["state"] == "gone");
+}
+
+#[test]
 fn first_disk_of_a_standalone_node_can_be_drained() {
     let data = Rng::new(7).bytes(LEN);
     let machine = standalone_with_data(&data);
