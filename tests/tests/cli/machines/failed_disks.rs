@@ -233,7 +233,7 @@ fn first_disk_of_a_member_can_be_drained() {
 #[test]
 fn node_says_that_another_mount_keeps_it_on_a_draining_first_disk() {
     let (machines, _switch) = cluster_with_data(3, b"data");
-    let machine = &machines[1];
+    let machine = &machines[0];
     machine.expect(&["mount", "-t", "kosfs", "10.77.0.1:/mem", "/mnt"]);
     machine.kos(&["disk", "drain", FIRST]);
     machine.kos(&["down"]);
