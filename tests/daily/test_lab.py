@@ -232,6 +232,8 @@ def show_installed(s: Scenario, prefix: Path) -> None:
 def apptainer_runs_in_a_batch_script(s: Scenario) -> None:
     prefix = Path(os.environ["CARGO_TARGET_DIR"], "conda/apptainer")
     show_installed(s, prefix)
+    # Apptainer mounts images through FUSE. Without udev, the host's device is open only to root.
+    s.run("mknod -m 666 /run/fuse c 10 229; mount --bind /run/fuse /dev/fuse", ROOT)
     s.set_policy('host_sandbox = "default"')
     script = f"""export PATH={prefix}/bin:$PATH; mkdir -p tree/bin tree/etc; cp /bin/{{sh,cat}} tree/bin
         for library in $(ldd tree/bin/* | grep -o '/[^ :]*lib[^ :]*'); do install -D $library tree$library; done
