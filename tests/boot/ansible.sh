@@ -30,14 +30,25 @@ finish() {
         on "$number" 'kos down --wipe --grace 0; systemctl poweroff --force --force' &>/dev/null || true
     done
     wait
+    find /sys/fs/cgroup -depth -type d -path "*/ansible-$$-*" -delete || true
     chattr -f -i "$dir"/*/kos || true
     rm -rf --one-file-system "$dir"
 }
 trap finish EXIT
 
+# Without systemd on the host, the machines would share their control groups, and one's shutdown would remove the others'.
+enter_cgroup() { # NUMBER
+    local top pid=$BASHPID
+    for top in /sys/fs/cgroup{,/unified,/systemd}; do
+        [ -e "$top/cgroup.procs" ] || continue
+        mkdir "$top/ansible-$$-$1"
+        echo "$pid" >"$top/ansible-$$-$1/cgroup.procs"
+    done
+}
+
 boot() { # NUMBER
     local root=$dir/$1 status=133 options=(--register=no --keep-unit)
-    [ ! -d /run/systemd/system ] || options=(--property="DeviceAllow=/dev/fuse rwm")
+    if [ -d /run/systemd/system ]; then options=(--property="DeviceAllow=/dev/fuse rwm"); else enter_cgroup "$1"; fi
     mkdir "$root"
     tar --extract --numeric-owner --xattrs --file "$base" --directory "$root"
     install -D -m 600 "$dir/key.pub" "$root/root/.ssh/authorized_keys"
