@@ -1,5 +1,5 @@
 //! Packing: joins small files that each have a stripe of their own into shared stripes, which saves most of the shards'
-//! framing. A mount must store each file when the file is closed, so it can join only files that are closed together.
+//! framing. A mount cannot do that itself, because it must store each file when the file is closed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

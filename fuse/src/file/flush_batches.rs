@@ -3,10 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kos_types::limits::INLINE_BYTES_MAX;
-use kos_types::{Class, Error, Fabric, Ino, Kind, Result, caller};
+use kos_types::{Error, Fabric, Ino, Kind, Result};
 
-use super::close_groups::GROUP_BYTES;
 use super::{FileTable, OpenFile, flush};
 
 /// Small files are flushed in batches of about this many bytes, and of at most `BATCH_FILES` files.
@@ -48,34 +46,6 @@ impl<F: Fabric> FileTable<F> {
     /// Commits a file's buffered writes.
     pub(crate) fn flush(&self, ino: Ino) -> Result<()> {
         self.find(ino).map_or(Ok(()), |file| self.flush_file(&file))
-    }
-
-    /// Like [`Self::flush`], but the file may share a stripe with other files that are being closed.
-    pub(crate) fn flush_closed(&self, ino: Ino) -> Result<()> {
-        let Some(file) = self.find(ino) else { return Ok(()) };
-        let bytes = file.state().bytes();
-        // Evicting a file from a cache must free its space at once. A flush reports any error of these queries.
-        let may_share = (INLINE_BYTES_MAX + 1..GROUP_BYTES).contains(&bytes)
-            && self.fabric.policy(ino).is_ok_and(|policy| policy.class == Class::Disk)
-            && self.fabric.attr(ino).is_ok_and(|attr| !attr.is_evictable());
-        if may_share {
-            self.closes.flush(file, bytes, |files| self.flush_group(files))
-        } else {
-            self.flush_file(&file)
-        }
-    }
-
-    fn flush_group(&self, files: &[Arc<OpenFile>]) -> Vec<Result<()>> {
-        let mut sorted: Vec<&OpenFile> = files.iter().map(|file| &**file).collect();
-        sorted.sort_unstable_by_key(|file| file.ino());
-        sorted.dedup_by_key(|file| file.ino());
-        // The flush of several programs' files must not be abandoned because one program was killed.
-        let own_caller = caller::current();
-        caller::set(if files.len() == 1 { own_caller } else { 0 });
-        let failed = self.flush_batch(sorted.into_iter());
-        caller::set(own_caller);
-        let error_of = |ino| failed.iter().find(|(file, _)| file.ino() == ino).map(|(_, e)| e.clone());
-        files.iter().map(|file| error_of(file.ino()).map_or(Ok(()), Err)).collect()
     }
 
     /// Commits a file's buffered writes, and makes the leader sync its log in the same round trip. Returns

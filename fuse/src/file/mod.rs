@@ -15,7 +15,6 @@
 //! inode order.
 
 mod buffered_attrs;
-mod close_groups;
 mod deadline;
 mod dirty;
 mod flush;
@@ -80,7 +79,6 @@ pub(crate) struct FileTable<F> {
     table: Partitioned<HashMap<Ino, Arc<OpenFile>>>,
     /// Total buffered bytes of all files.
     dirty: AtomicUsize,
-    closes: close_groups::CloseGroups<Arc<OpenFile>>,
     flusher: OnceLock<SyncSender<FlusherCommand>>,
     /// Unlinked inodes that are no longer in use, queued to be freed in a batch.
     reap_queue: Mutex<Vec<Ino>>,
@@ -116,7 +114,6 @@ impl<F: Fabric> FileTable<F> {
             buffers,
             table: Partitioned::default(),
             dirty: AtomicUsize::new(0),
-            closes: close_groups::CloseGroups::default(),
             flusher: OnceLock::new(),
             reap_queue: Mutex::default(),
             reaping: Mutex::default(),

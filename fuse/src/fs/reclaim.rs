@@ -152,7 +152,7 @@ impl<F: Fabric> Fs<F> {
     /// Commits a file's buffered writes. The caller must hold no lease.
     pub(crate) fn commit(&self, ino: Ino) -> Result<()> {
         self.retry_while_fenced(|| {
-            self.files.flush_closed(ino).and_then(|()| self.send_deferred(DeferredScope::Closed(ino)))
+            self.files.flush(ino).and_then(|()| self.send_deferred(DeferredScope::Closed(ino)))
         })
     }
 

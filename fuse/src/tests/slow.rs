@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_types::limits::STRIPE_BYTES_MAX;
-use kos_types::{Fabric as _, Ino, Kind, Op, ROOT, Result, SetAttr, SetSize};
+use kos_types::{Fabric as _, Kind, Op, ROOT, Result, SetAttr, SetSize};
 
 use super::{ModelFabric, Rng, create, pin_in_ram, read, unmounted};
 use crate::fs::Fs;
@@ -194,29 +194,4 @@ fn buffer_of_an_open_file_that_the_leader_deleted_is_reported_as_lost() {
     assert_eq!(kind(fs.close_descriptor(open, handle, (0, 0))), Kind::Io);
     assert_eq!(kind(fs.fsync(open, handle)), Kind::Io);
     assert_eq!(model.reserved.load(Ordering::Relaxed), 0);
-}
-
-#[test]
-fn files_that_are_closed_together_share_stripes_but_not_errors() {
-    const FILES: usize = 32;
-    let (model, fs) = with_timeout(60_000);
-    let files: Vec<_> = (0..FILES).map(|number| create(&fs, &number.to_string())).collect();
-    let data = |ino: Ino| vec![ino.0 as u8; 150_000];
-    files.iter().for_each(|&ino| assert_eq!(fs.write(ino, Some(0), &data(ino), false), Ok(0)));
-    let refused = files[FILES / 2];
-    model.refused_ino.store(refused.0, Ordering::Relaxed);
-    model.delay_millis.store(100, Ordering::Relaxed);
-    let (fs, start) = (&fs, &std::sync::Barrier::new(FILES));
-    thread::scope(|scope| {
-        for &ino in &files {
-            scope.spawn(move || {
-                start.wait();
-                assert_eq!(fs.commit(ino).is_err(), ino == refused);
-            });
-        }
-    });
-    model.delay_millis.store(0, Ordering::Relaxed);
-    assert!(model.stripes() < FILES - 1, "{} stripes", model.stripes());
-    assert_eq!(fs.files.dirty_files().len(), 1);
-    files.iter().for_each(|&ino| assert!(read(fs, ino, 0, 200_000) == Ok(data(ino))));
 }
