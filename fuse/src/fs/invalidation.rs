@@ -169,11 +169,11 @@ impl<F: Fabric> KernelCaches<F> {
                 );
                 Instant::now()
             });
-            let goes_on = match cause {
+            let retries = match cause {
                 Cause::Recall(_) | Cause::Fence => self.is_needed(cause) && !self.fs.is_stopping(),
                 Cause::Update | Cause::Expiry => since.elapsed() < RETRY_LIMIT,
             };
-            if !goes_on {
+            if !retries {
                 return Err(e);
             }
             thread::sleep(RETRY_DELAY);

@@ -31,7 +31,7 @@ pub(super) fn pages_of(bytes: Range<u64>) -> Range<u64> {
 pub(super) struct Page {
     /// The contents, if the page is up to date.
     pub(super) data: Option<Vec<u8>>,
-    /// What has locked the page.
+    /// The request or invalidation that has locked the page.
     pub(super) lock: Option<&'static str>,
     /// The handle of the mapping that has modified the page.
     pub(super) dirty: Option<u64>,
