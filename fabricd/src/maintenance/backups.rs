@@ -184,6 +184,7 @@ impl BackupWorker {
         }
         let mut backed_up = self.node.packing.backed_up();
         let (db, state, backup) = (Arc::clone(&self.node.db), self.state.clone(), self.next()?);
+        *backed_up = kos_types::Seq(backup.seq);
         let written = run_detached(stop, move |token| write(&db, &state, backup, token));
         // The backup may also contain any commit that was made while it was written.
         *backed_up = kos_types::Seq(self.next()?.seq);
