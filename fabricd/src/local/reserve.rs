@@ -23,8 +23,8 @@ use kos_types::state_files::METADATA_DIR;
 use kos_types::{Error, Kind, Result, ignore_not_found, lock};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-pub(crate) use self::plan::RESERVE_BYTES_MIN;
 use self::plan::{BallastChange, DiskSpace};
+pub(crate) use self::plan::{FLUSH_MARGIN_BYTES, RESERVE_BYTES_MIN};
 
 /// The name of the ballast file, in a data directory's database directory.
 const BALLAST: &str = "KOSFS-BALLAST";

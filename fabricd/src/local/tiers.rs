@@ -15,7 +15,7 @@ use kos_types::{Error, Kind, NodeId, Result, lock};
 use super::layout::{DiskTopology, find_imbalance};
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
 use super::memory_tier::RamDir;
-use super::reserve::{self, RESERVE_BYTES_MIN, ReserveWatchers};
+use super::reserve::{self, FLUSH_MARGIN_BYTES, RESERVE_BYTES_MIN, ReserveWatchers};
 
 /// The maximum number of timeouts while writing one shard. After a timeout, the write tries another
 /// directory. Two timeouts suggest a shared cause, so trying more directories would only add delay.
@@ -236,7 +236,7 @@ impl Tiers {
         if target == TargetTier::Pinned {
             return Err(Error::new(Kind::NoSpace, "write: the file is pinned, and the memory tier is full"));
         }
-        let mut disks = self.disks_beyond_reserve()?;
+        let mut disks = self.disks_beyond_reserve(FLUSH_MARGIN_BYTES)?;
         // A cluster's leader draws the machine from the stripe's ID too, and this draw must not repeat that one.
         weighted_order(&mut disks, !(first as u64), |disk| disk.usage.bytes_free);
         let mut shard_dirs = order(TierId::Disk, &disks);
@@ -362,21 +362,21 @@ impl Tiers {
         Ok(disks)
     }
 
-    /// Like [`Self::disks`], but the reserve for metadata does not count as free.
-    fn disks_beyond_reserve(&self) -> Result<Vec<Disk>> {
+    /// Like [`Self::disks`], but the reserve for metadata does not count as free, except for `margin` bytes of it.
+    fn disks_beyond_reserve(&self, margin: u64) -> Result<Vec<Disk>> {
         let mut disks = self.disks()?;
         for disk in &mut disks {
             // The first disk holds a database even before its reserve has been measured.
             let least = if disk.shard_dirs.contains(&0) { RESERVE_BYTES_MIN } else { 0 };
             let reserve = reserve::bytes_on(disk.device).unwrap_or(least);
-            disk.usage.bytes_free = disk.usage.bytes_free.saturating_sub(reserve);
+            disk.usage.bytes_free = disk.usage.bytes_free.saturating_sub(reserve.saturating_sub(margin));
         }
         Ok(disks)
     }
 
     /// Returns the space on this node's disks, excluding the reserve for metadata.
     pub(crate) fn usage(&self) -> Result<Usage> {
-        Ok(Usage::of(&self.disks_beyond_reserve()?))
+        Ok(Usage::of(&self.disks_beyond_reserve(0)?))
     }
 
     /// Describes the working data directories to `kos_core::placement`, each as one machine that is identified by its
@@ -387,7 +387,7 @@ impl Tiers {
             return Ok(None);
         }
         let (working, mut machines) = (self.working(TierId::Disk), Vec::new());
-        for Disk { shard_dirs, usage, .. } in self.disks_beyond_reserve()? {
+        for Disk { shard_dirs, usage, .. } in self.disks_beyond_reserve(0)? {
             let usable = shard_dirs.iter().filter(|dir| working.contains(dir));
             let domains = BTreeSet::from_iter(usable.map(|&dir| NodeId(layout.failure_domain(dir) as u16)));
             let parts = domains.len() as u64;

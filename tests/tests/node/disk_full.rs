@@ -162,6 +162,22 @@ fn node_recovers_from_concurrent_fsyncs_on_full_disk() {
 }
 
 #[test]
+fn admitted_write_is_flushed_after_the_free_space_has_shrunk_into_the_reserve() {
+    let daemon = Daemon::on_disk(DISK_BYTES);
+    let (path, data) = (daemon.mem().join("admitted"), Rng::new(1).bytes(3 * MIB));
+    let mut file = File::create(&path).expect("create");
+    file.write_all(&data).expect("free space");
+    // The reserve is a little more than 64 MiB.
+    let disk = rustix::fs::statvfs(daemon.state()).expect("statvfs");
+    let surplus = (disk.f_bavail * disk.f_frsize) as usize - 62 * MIB;
+    fs::write(daemon.state().join("foreign"), vec![1; surplus]).expect("write");
+    file.sync_all().expect("the write was admitted");
+    assert!(fs::read(&path).expect("read") == data);
+    let refused = || put(&daemon.mem().join("new"), &data).is_err_and(|e| e.kind() == ErrorKind::StorageFull);
+    wait_for("new writes to be refused", refused);
+}
+
+#[test]
 fn ballast_lets_files_be_deleted_from_a_disk_that_other_software_has_filled() {
     let mut daemon = Daemon::on_disk(800 << 20);
     let (dir, ballast) = (daemon.mem().join("dir"), daemon.state().join("meta/KOSFS-BALLAST"));

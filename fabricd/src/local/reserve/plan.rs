@@ -3,6 +3,9 @@
 const MIB: u64 = 1 << 20;
 /// The reserve of an empty database: one memtable and its log.
 pub(crate) const RESERVE_BYTES_MIN: u64 = 64 * MIB;
+/// Writes are admitted only beyond the whole reserve, but their shards may use this much of it. The reserve grows with
+/// the metadata, which must not make the flush of an admitted write fail.
+pub(crate) const FLUSH_MARGIN_BYTES: u64 = 16 * MIB;
 /// The most that one compaction writes before it deletes its input.
 const COMPACTION_BYTES_MAX: u64 = 2048 * MIB;
 /// Shards do not displace this much of the archived logs, so that a follower on a full pool can still catch up.
