@@ -19,9 +19,12 @@ use crate::leases::{Skipped, to_pages, when_blocked};
 const ADMIT_AFTER: Duration = Duration::from_millis(2);
 /// How long the write-back after a fence must be blocked before the mount interrupts a truncation of the file.
 const INTERRUPT_AFTER: Duration = Duration::from_millis(250);
-/// How long the invalidation of a write's last page must be blocked before the write's lock counts as the cause. A
-/// write-back blocks it too, and must have reached the mount by then. An overload extends the time.
+/// How long the invalidation of a write's last page must be blocked before the write's lock counts as the cause. An
+/// overload extends the time.
 const LOCKED_BY_WRITE_AFTER: Duration = Duration::from_millis(100);
+/// The same for an update, if a mapping may have modified the page. Its write-back blocks the invalidation too, and must
+/// have reached the mount by then.
+const MAPPED_LOCKED_BY_WRITE_AFTER: Duration = Duration::from_secs(1);
 /// The delay before a notification that the kernel has rejected is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long that goes on, unless a lease depends on the notification.
@@ -83,12 +86,14 @@ impl<F: Fabric> KernelCaches<F> {
             // Dropping pages invalidates the attributes too, and callers rely on that.
             return self.drop_attributes(ino, cause);
         }
+        let may_be_modified = cause == Cause::Update && self.fs.leases.may_have_dirty_pages(ino);
+        let write_lock = overload_factor()
+            * if may_be_modified { MAPPED_LOCKED_BY_WRITE_AFTER } else { LOCKED_BY_WRITE_AFTER };
         while let Some(piece) = pieces.pop().filter(|_| self.is_needed(cause)) {
             let remainder = Cell::new(Vec::new());
             // A recall admits the write instead, so that it never mistakes a slow write-back for the write's lock.
             let is_not_the_write =
                 || matches!(cause, Cause::Recall(_)) || !locked.is_left_to_a_write(ino, piece);
-            let write_lock = LOCKED_BY_WRITE_AFTER * overload_factor();
             let leave_to_write = when_blocked(write_lock, is_not_the_write, || ControlFlow::Break(()));
             let unblock = self.unblock(ino, piece, cause);
             let watch = |is_blocked: IsBlocked<'_>| {
