@@ -315,27 +315,35 @@ fn check_drainable(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
     Err(Failure::new(format!("cannot drain {}: {why}", dir.display())))
 }
 
-/// Checks that the data in `dir` has somewhere to go before the directory is drained. Fails if this is the
-/// only node and its remaining disks have too little space.
+/// Checks that the node's other disks have space for the data in `dir`. In a cluster, a lack of space causes only a
+/// warning, because draining a failing disk still keeps new data away from it.
 fn check_drain_space(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
-    let others = status_file::read_local(node).and_then(|body| Some(body["nodes"].as_array()?.len() > 1));
     let space = |dir: &Path| Some((dir.metadata().ok()?.dev(), space(dir)?.1));
-    let (Some((own, _)), false) = (space(dir), others == Some(true)) else { return Ok(()) };
+    let Some((own, _)) = space(dir) else { return Ok(()) };
     let used = disks.all().iter().filter(|disk| disk.is_active() && disk.dir != dir);
     let mut free: Vec<_> = used.filter_map(|disk| space(&disk.dir)).collect();
     free.sort_unstable();
     free.dedup_by_key(|(device, _)| *device);
-    let stored =
-        reported_disks(node).and_then(|all| find(&all, dir)?["bytes_shards"].as_u64()).unwrap_or_default();
+    let reported = reported_disks(node).and_then(|all| find(&all, dir)).unwrap_or_default();
+    let stored = reported["bytes_shards"].as_u64().unwrap_or_default();
     let free_bytes = free.iter().map(|(_, bytes)| bytes).sum::<u64>();
     if free.iter().any(|(device, _)| *device == own) || stored <= free_bytes {
         return Ok(());
     }
     let (dir, stored, free_bytes) = (dir.display(), gib(stored), gib(free_bytes));
-    Err(Failure::new(format!(
-        "cannot drain {dir}: it holds {stored} GiB, but the other disks have only {free_bytes} GiB free; delete \
-         files, or add a disk first: kos disk add DIR"
-    )))
+    let shortage = format!(
+        "it holds {stored} GiB, but the other disks have only {free_bytes} GiB free; delete files, or add a disk: kos \
+         disk add DIR"
+    );
+    let nodes = status_file::read_local(node).and_then(|body| Some(body["nodes"].as_array()?.len()));
+    if nodes.is_none_or(|nodes| nodes <= 1) {
+        return Err(Failure::new(format!("cannot drain {dir}: {shortage}")));
+    }
+    // The leader can rebuild the shards of a failed disk on other machines.
+    if reported["state"] != "failed" {
+        print_error(format_args!("the drain of {dir} cannot finish yet: {shortage}"));
+    }
+    Ok(())
 }
 
 /// Returns the daemon's status of each disk, or `None` if the daemon does not report disks.
