@@ -5,6 +5,7 @@ use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
 
 use kos_types::{Cred, Submitter, Viewer, limits};
+use rustix::thread::CapabilitySet;
 
 /// The identity of the process that made a FUSE request.
 #[derive(Debug, Clone, Copy)]
@@ -63,6 +64,23 @@ impl Caller {
         let status = self.status();
         let Cred { uid, gid } = if self.cred.uid == UNKNOWN { fs_credentials(&status) } else { self.cred };
         Viewer { uid, groups: std::iter::once(gid).chain(ids(&status, "Groups:")).collect() }
+    }
+
+    /// Whether [`Self::viewer`] describes all that the caller may do to files. A sandbox, a security module, a user
+    /// namespace or root's lack of capabilities adds limits that only the kernel can check.
+    pub(crate) fn is_unconfined(self) -> bool {
+        let status = self.status();
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
+        let capabilities = field("CapEff:\t").and_then(|hex| u64::from_str_radix(hex, 16).ok()).unwrap_or(0);
+        let of_root = (CapabilitySet::DAC_OVERRIDE | CapabilitySet::FOWNER).bits();
+        // A kernel without a security module has no label.
+        let label = kos_types::procfs::read(format!("/proc/{}/attr/current", self.pid)).unwrap_or_default();
+        let user_ids = |process: &str| fs::read(format!("/proc/{process}/uid_map")).ok();
+        // Landlock leaves no trace in /proc, but an unprivileged process must set this flag to use it.
+        field("NoNewPrivs:\t") == Some("0")
+            && (self.uid() != 0 || capabilities & of_root == of_root)
+            && (label.is_empty() || label.starts_with("kernel") || label.contains("unconfined"))
+            && user_ids(&self.pid.to_string()) == user_ids("self")
     }
 
     /// Returns the umask for a job that this caller submits. Servers such as the console clear their umask because they

@@ -24,10 +24,13 @@ type StepOutcome = Option<Result<TreeRemoval>>;
 pub(super) struct RemovalSteps(Mutex<HashMap<(Ino, u32), StepOutcome>>);
 
 /// Whether the leader's permission checks are all that the kernel would check below the directory. The leader knows
-/// nothing about a read-only mount inside the tree.
+/// nothing about the caller's sandbox, or about mounts inside the tree.
 fn has_plain_view(caller: Caller) -> bool {
-    let is_plain = |mount: &mounts::MountEntry| !(mount.is_kosfs() && mount.is_read_only);
-    caller.pid != 0 && mounts::all_of(caller.pid).is_ok_and(|table| table.iter().all(is_plain))
+    let has_inner_mount = |table: Vec<mounts::MountEntry>| {
+        let mut own = table.iter().filter(|mount| mount.is_kosfs());
+        own.any(|own| table.iter().any(|inner| inner.parent == own.id))
+    };
+    caller.is_unconfined() && mounts::all_of(caller.pid).is_ok_and(|table| !has_inner_mount(table))
 }
 
 impl<F: Fabric + 'static> Fs<F> {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use kos_tests::{binary, wait_for};
+use kos_types::fabric::TreeRemoval;
 
 use crate::mount_cache::mounted;
 use crate::second_mount::*;
@@ -77,6 +78,24 @@ fn read_only_mounts_and_bad_paths_lose_nothing() {
         ls tree/inner/file"#;
     let (code, output) = shell(&second.mem(), script);
     assert!(code == Some(0) && output.contains("top-level") && output.contains("not on kosfs"), "{output}");
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn limits_that_only_the_kernel_knows_are_respected() {
+    let (mut daemon, second) = mounted(true);
+    let script = r#"mkdir -p tree/{closed,covered}; touch tree/{closed,covered}/file; chown -R 4321 tree/closed; chmod 700 tree/closed
+        covering="mount -t tmpfs none tree/covered && ! $KOS rmtree tree/ && mountpoint tree/covered"
+        unshare -m sh -c "mount --bind -o ro tree/closed tree/closed && $covering"
+        ls tree/covered/file
+        setpriv --bounding-set=-all --inh-caps=-all $KOS rmtree tree && exit 9
+        unshare --map-root-user $KOS rmtree tree && exit 9
+        ls tree/closed/file
+        setpriv --no-new-privs setfattr -n user.kos.remove-contents -v "$START" tree 2>&1 | grep 'not supported'
+        setfattr -n user.kos.remove-contents -v "$START" tree"#;
+    let (code, output) = shell(&second.mem(), &format!("START='{}'; {script}", TreeRemoval::default()));
+    assert_eq!(code, Some(0), "{output}");
     second.umount(false);
     daemon.stop();
 }

@@ -38,8 +38,10 @@ struct Remover {
 }
 
 pub(crate) fn run(args: &Rmtree) -> Outcome {
-    // Check all paths first, so that a mistake in one of them removes nothing.
-    args.paths.iter().try_for_each(|path| split(path).map(drop))?;
+    if let Err(mut failure) = args.paths.iter().try_for_each(|path| split(path).map(drop)) {
+        failure.message.push_str("; nothing was removed");
+        return Err(failure);
+    }
     let progress = Progress::new("removing", Unit::Items("files"));
     let mut remover = Remover { removed: 0, has_failed: false, asks_leader: true, progress };
     for path in &args.paths {

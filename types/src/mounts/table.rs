@@ -15,7 +15,8 @@ const FSTYPES: [&str; 2] = ["fuse.kosfs", "fuseblk.kosfs"];
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountEntry {
     pub id: u64,
-    parent: u64,
+    /// The ID of the mount that holds the mount point.
+    pub parent: u64,
     /// The major and the minor number. Bind mounts have those of their origin.
     pub device: (u32, u32),
     /// The directory of the mounted filesystem that appears at `point`.
