@@ -285,7 +285,7 @@ impl ReplicaInner {
                     self.swap_in_download(new)?
                 }
                 (ReplicaTask::Sync(upto), _) => self.replica_db()?.sync(upto.number)?,
-                (ReplicaTask::RecordBootId, _) => write(&self.dir, BOOT_ID_FILE, &boot_id()?)?,
+                (ReplicaTask::RecordBootId, _) => self.record_boot_id()?,
                 (ReplicaTask::Write | ReplicaTask::InstallResync, _) => {
                     return Err(Error::new(
                         Kind::Invalid,
@@ -295,6 +295,11 @@ impl ReplicaInner {
             }
             done = Some(next);
         }
+    }
+
+    /// Records that the replica is up to date until the machine reboots.
+    pub(crate) fn record_boot_id(&self) -> Result<()> {
+        write(&self.dir, BOOT_ID_FILE, &boot_id()?)
     }
 
     /// Whether the next write may run out of space. If the free space is unknown, it may.

@@ -393,13 +393,20 @@ impl ReplicaInner {
             tables.cache_batch(after, bytes);
             // Record that the local replica now has the change. Do this even if another leader has been
             // elected in the meantime. That leader needs to know which changes this replica has.
-            _ = state.replica.next_task(term, &request, Some(ReplicaTask::Write));
+            let next = state.replica.next_task(term, &request, Some(ReplicaTask::Write));
             let progress = state.replica.progress();
             self.step_after_write(
                 &mut state,
                 LeaderEvent::Progress(self.node_id, ReplicationChannel::Changes, progress),
                 direct_after,
             );
+            drop(state);
+            // The change has succeeded either way. Without the record, a restart counts as a reboot.
+            if next == Ok(Some(ReplicaTask::RecordBootId))
+                && let Err(e) = self.record_boot_id()
+            {
+                kos_types::log!("kos-replication: {e}");
+            }
             return Ok(());
         }
         if last == after {

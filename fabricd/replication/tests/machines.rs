@@ -364,6 +364,21 @@ fn leader_distinguishes_reboot_from_restart() {
 }
 
 #[test]
+fn leader_that_was_elected_after_a_reboot_records_that_it_is_up_to_date() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let records: Vec<_> = machines.iter().map(|machine| machine.dir.path().join("sure-since")).collect();
+    machines.iter_mut().for_each(TestMachine::stop);
+    records.iter().for_each(|record| std::fs::write(record, "an earlier boot").expect("writes"));
+    machines.iter_mut().for_each(|machine| machine.start(&switch));
+    write_key(&mut machines, None, 1);
+    let boot = std::fs::read("/proc/sys/kernel/random/boot_id").expect("reads");
+    wait("the boot IDs", || {
+        records.iter().all(|record| std::fs::read(record).is_ok_and(|text| text == boot))
+    });
+}
+
+#[test]
 fn large_change_is_sent_in_parts_and_an_old_follower_resyncs() {
     let switch: Arc<Switch> = Arc::default();
     let mut machines = cluster(3, &switch);
