@@ -143,7 +143,10 @@ fn wait(mut probe: MountProbe, limit: Duration, mut tick: impl FnMut(Duration)) 
 /// output.
 #[must_use]
 pub fn outcome(dir: &Path, fsync: bool) -> ProbeOutcome {
-    let asked = if fsync { fsync_dir(dir) } else { Ok(()) };
+    conclude(dir, if fsync { open_root(dir).and_then(rustix::fs::fsync) } else { Ok(()) })
+}
+
+fn conclude(dir: &Path, asked: rustix::io::Result<()>) -> ProbeOutcome {
     match asked.and_then(|()| rustix::fs::statfs(dir)) {
         Ok(found) if u64::try_from(found.f_type) == Ok(FUSE_SUPER_MAGIC) => ProbeOutcome::Fuse,
         Ok(_) => ProbeOutcome::Other,
@@ -162,10 +165,8 @@ pub fn clean_outcome(dir: &Path) -> ProbeOutcome {
     }
 }
 
-fn fsync_dir(dir: &Path) -> rustix::io::Result<()> {
-    use rustix::fs::{Mode, OFlags};
-    let root = rustix::fs::open(dir, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    rustix::fs::fsync(root)
+fn open_root(dir: &Path) -> rustix::io::Result<std::fs::File> {
+    kos_types::mounts::open_root(dir).map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO))
 }
 
 #[cfg(test)]

@@ -39,11 +39,13 @@ impl Losses {
     /// `Io` if the mount does not answer.
     pub fn of_mount(dir: &Path) -> Result<Self> {
         let mut text = vec![0; 64 << 10];
-        match rustix::fs::getxattr(dir, xattr::LOSSES, &mut text[..]) {
+        let failed = |e| Error::io(&format!("cannot read the losses of {}", dir.display()), &e);
+        let root = crate::mounts::open_root(dir).map_err(failed)?;
+        match rustix::fs::fgetxattr(root, xattr::LOSSES, &mut text[..]) {
             Ok(len) => Self::parse(&String::from_utf8_lossy(&text[..len]))
                 .ok_or_else(|| Error::new(Kind::Io, format!("{}: malformed list of losses", dir.display()))),
             Err(rustix::io::Errno::NODATA) => Ok(Self::default()),
-            Err(e) => Err(Error::io(&format!("cannot read the losses of {}", dir.display()), &e.into())),
+            Err(e) => Err(failed(e.into())),
         }
     }
 

@@ -200,7 +200,7 @@ fn handle_request(
 fn preload_all(service: &GpuMemoryService, waiting: &Receiver<InodeHandle>) {
     let preloader = GpuClientId(0);
     for file in waiting {
-        match handle::open(&file).and_then(|file| service.preload(preloader, file)) {
+        match file.open().and_then(|file| service.preload(preloader, file)) {
             // Skip the file silently, because it was deleted after it was queued.
             Err(e) if e.raw_os_error() == Some(Errno::STALE.raw_os_error()) => {}
             Err(e) => kos_types::log!(

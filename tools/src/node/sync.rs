@@ -90,9 +90,11 @@ fn discarded_writes(mount: &Path) -> String {
     };
     let listed = latest.len().min(usize::try_from(since_sync).unwrap_or(usize::MAX));
     let mut lines = vec!["\nRecent writes to these files were lost:".to_owned()];
+    let subtree = mounts::at(mount).ok().flatten().map(|mount| mount.root).unwrap_or_default();
     for loss in &latest[latest.len() - listed..] {
-        let root = if loss.path.starts_with('/') { mount } else { Path::new("") };
-        lines.push(format!("  {}{}", root.display(), loss.path));
+        let below = Path::new(&loss.path).strip_prefix(&subtree);
+        let path = below.ok().filter(|_| subtree.has_root()).map(|below| mount.join(below));
+        lines.push(format!("  {}", path.as_deref().unwrap_or_else(|| Path::new(&loss.path)).display()));
     }
     if since_sync > listed as u64 {
         lines.push(format!("  and {} more", since_sync - listed as u64));

@@ -2,7 +2,9 @@
 
 mod filesystem;
 pub mod fstab;
+mod inodes;
 mod table;
 
 pub use filesystem::{Filesystem, SOURCES_FILE, server_of};
+pub use inodes::{open_inode, open_root};
 pub use table::{MountEntry, OWN_TABLE, all, all_of, containing, parse, reachable, table, topmost, unescape};

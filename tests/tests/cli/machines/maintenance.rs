@@ -121,9 +121,14 @@ fn jobs_wait_for_the_mounts_of_fstab_and_sync_flushes_them() {
     first.expect(&["sh", "-c", ": >/kos/mem/home/marker; sleep 3"]);
     second.expect(&["mount", "-a"]);
     first.kos(&["wait", "early"]);
+    // Closing a file flushes it, so this one stays open.
+    let mut open = fs::File::create(second.root().join("mnt/open")).expect("create");
+    std::io::Write::write_all(&mut open, b"buffered").expect("write");
     let synced = second.kos(&["sync"]);
     assert!(
         synced.contains("written to /mnt is flushed") && synced.contains("written to /kos is flushed"),
         "{synced}"
     );
+    second.kill();
+    assert_eq!(first.read("home/open"), b"buffered");
 }
