@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 /// The value of `argv[1]` that marks a process as a probe's child process. A program that starts probes must
@@ -18,6 +19,8 @@ const POLL: Duration = Duration::from_millis(5);
 
 const FSYNC: &str = "--fsync";
 const CLEAN: &str = "--clean";
+/// The option with which a child process must call [`flush_outcome`].
+pub const FLUSH: &str = "--flush";
 
 /// The result of checking whether a mount point responds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,6 +118,14 @@ pub fn fsync(dir: &Path, limit: Duration, tick: impl FnMut(Duration)) -> io::Res
     wait(MountProbe::spawn(dir, Some(FSYNC))?, limit, tick)
 }
 
+/// Like [`fsync`], but leaves any error about lost writes for the next `kos sync` to report.
+///
+/// # Errors
+/// Fails if the child cannot be started, read or killed.
+pub fn flush(dir: &Path, limit: Duration) -> io::Result<ProbeOutcome> {
+    wait(MountProbe::spawn(dir, Some(FLUSH))?, limit, |_waited| ())
+}
+
 /// Returns whether the mount at `dir` confirms within `limit` that it has nothing to flush.
 ///
 /// # Errors
@@ -144,6 +155,14 @@ fn wait(mut probe: MountProbe, limit: Duration, mut tick: impl FnMut(Duration)) 
 #[must_use]
 pub fn outcome(dir: &Path, fsync: bool) -> ProbeOutcome {
     conclude(dir, if fsync { open_root(dir).and_then(rustix::fs::fsync) } else { Ok(()) })
+}
+
+/// Performs the probe of [`flush`], like [`outcome`]. An fsync of `sys` flushes the mount as one of its root does.
+#[must_use]
+pub fn flush_outcome(dir: &Path) -> ProbeOutcome {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let sys = open_root(dir).and_then(|root| rustix::fs::openat(root, "sys", flags, Mode::empty()));
+    conclude(dir, sys.and_then(rustix::fs::fsync))
 }
 
 fn conclude(dir: &Path, asked: rustix::io::Result<()>) -> ProbeOutcome {

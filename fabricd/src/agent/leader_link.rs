@@ -199,6 +199,7 @@ impl Agent {
                     AssignedAttempt {
                         began: Some(Instant::now()),
                         uid: task.uid,
+                        sees_host_mounts: task.sandbox != kos_types::Sandbox::Full,
                         needs_gpus: task.gpu_count > 0,
                         shared_gpu: task.gpu_share.map(|share| share.id),
                         ..AssignedAttempt::default()

@@ -204,6 +204,8 @@ struct AssignedAttempt {
     began: Option<Instant>,
     /// The user as whom the task runs.
     uid: u32,
+    /// False in the full sandbox, which shows all of kosfs through the main mount.
+    sees_host_mounts: bool,
     ended: Option<Ended>,
     needs_gpus: bool,
     /// If the attempt uses only a fraction of a GPU, the scheduler's ID for that GPU.
@@ -464,22 +466,25 @@ impl Agent {
     /// Checks that the files written by a finished task are committed, then sends `AgentEvent::Verified`. The
     /// check runs in another thread, because the mount may have to wait for a leader.
     ///
-    /// The check is skipped if the agent is connected to a local daemon through its socket. In that case the
-    /// daemon flushes the mount.
+    /// If the agent is connected to a local daemon through its socket, that daemon flushes the main mount.
     fn verify(&self, ended: Ended) -> Result<()> {
-        let task = self
-            .attempts
-            .get(&ended.attempt)
+        let assigned = self.attempts.get(&ended.attempt);
+        let mounts = output::TaskMounts {
+            main: self.about.mount.clone(),
+            includes_main: self.is_remote(),
+            includes_others: assigned.is_some_and(|assigned| assigned.sees_host_mounts),
+        };
+        let task = assigned
             .and_then(|assigned| Some((assigned.began?, assigned.uid)))
-            .filter(|_| self.is_remote());
-        let (mount, events) = (self.about.mount.clone(), self.events.clone());
+            .filter(|_| mounts.includes_main || mounts.includes_others);
+        let events = self.events.clone();
         // Ignore a failed send, because the event loop may already have ended during shutdown.
         let report = move |ended| drop(events.send(AgentEvent::Verified(ended)));
         let Some(task) = task else {
             report(ended);
             return Ok(());
         };
-        let verify = move || report(output::verify(&mount, task, ended));
+        let verify = move || report(output::verify(&mounts, task, ended));
         thread::Builder::new()
             .name("output".into())
             .spawn(verify)

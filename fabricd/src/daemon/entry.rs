@@ -43,7 +43,12 @@ pub fn main() -> ExitCode {
     match (args.get(1).and_then(|mode| mode.to_str()), words) {
         (Some("launch"), [mount, hidden @ ..]) => launch(mount.into(), hidden),
         (Some(probe::MODE), [options @ .., dir]) => {
-            let outcome = probe::outcome(dir.as_ref(), options.iter().any(|word| word == "--fsync"));
+            let flushes = options.iter().any(|word| word == probe::FLUSH);
+            let outcome = if flushes {
+                probe::flush_outcome(dir.as_ref())
+            } else {
+                probe::outcome(dir.as_ref(), false)
+            };
             exit_with(writeln!(io::stdout(), "{outcome}").map_err(|e| Error::io("probe", &e)))
         }
         (Some(kos_fuse::notifier::MODE), _) => kos_fuse::notifier::run(),

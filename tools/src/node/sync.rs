@@ -8,9 +8,8 @@ use crate::node::status::reading::read_within;
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
-use kos_types::mounts::{Filesystem, SOURCES_FILE, topmost};
+use kos_types::mounts::{Filesystem, SOURCES_FILE};
 use kos_types::{Losses, RecodingProgress};
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -53,11 +52,7 @@ pub(super) fn additional_mounts(node: &DataDir, joined: &LocalMembership) -> Out
     };
     let failed = |error| Failure::io("find the other mounts of", main, &error);
     let table = mounts::table().map_err(failed)?;
-    // A bind mount has the device number of the mount that serves it.
-    let mut devices = BTreeSet::from_iter(topmost(&table, main).map(|own| own.device));
-    let filesystem = Filesystem::in_table(table, main, sources).map_err(failed)?;
-    let others = filesystem.aliases().filter(|(mount, _)| devices.insert(mount.device));
-    Ok(others.map(|(mount, _)| mount.point.clone()).collect())
+    Ok(Filesystem::in_table(table, main, sources).map_err(failed)?.other_servers())
 }
 
 fn mount_of(args: &cli::Sync) -> Outcome<(DataDir, PathBuf)> {

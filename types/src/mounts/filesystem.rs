@@ -1,6 +1,7 @@
 //! Translates paths to their *places* in a kosfs filesystem. A place is a path relative to the filesystem's root, such
 //! as `mem/home/ann`. Symbolic links, bind mounts and mounts of subtrees give one place many paths.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -121,6 +122,18 @@ impl Filesystem {
     /// Returns the filesystem's other mounts, each with the place that it shows. Parents come first.
     pub fn aliases(&self) -> impl Iterator<Item = (&MountEntry, PathBuf)> {
         self.aliases.iter().map(|mount| (mount, place_of(mount)))
+    }
+
+    /// Returns a mount point for each mount process other than that of the main mount.
+    #[must_use]
+    pub fn other_servers(&self) -> Vec<PathBuf> {
+        // A bind mount has the device number of the mount that serves it.
+        let mut devices = BTreeSet::from_iter(topmost(&self.table, &self.main).map(|own| own.device));
+        self.aliases
+            .iter()
+            .filter(|mount| devices.insert(mount.device))
+            .map(|mount| mount.point.clone())
+            .collect()
     }
 
     /// Returns the place of an absolute path that has no symbolic links, or `None` if it is on another filesystem.

@@ -196,11 +196,24 @@ while not os.path.exists('/kos/mem/end'):
 
 #[test]
 fn job_whose_output_was_discarded_runs_again() {
+    job_runs_again_after_a_discard("/kos/mem", "--writes=/kos/mem");
+}
+
+#[test]
+fn job_whose_output_an_additional_mount_discarded_runs_again() {
+    job_runs_again_after_a_discard("/mnt", "--sandbox=light");
+}
+
+/// The job writes its output through `dir`, which shows `/kos/mem`.
+fn job_runs_again_after_a_discard(dir: &str, options: &str) {
     let (machines, _switch) = cluster(3);
     let (other, worker) = (&machines[0], &machines[1]);
+    if dir != "/kos/mem" {
+        worker.expect(&["mount", "-t", "kosfs", "10.77.0.1:/mem", dir]);
+    }
     other.expect(&["sh", "-c", "install -m 666 /dev/null /kos/mem/output"]);
-    other.submit_job("writes", "--on=node=node-2 --writes=/kos/mem", JOB);
-    wait_for("the job's write", || worker.expect(&["cat", "/kos/mem/output"]).starts_with('x'));
+    other.submit_job("writes", &format!("--on=node=node-2 {options}"), &JOB.replace("/kos/mem", dir));
+    wait_for("the job's write", || worker.expect(&["cat", &format!("{dir}/output")]).starts_with('x'));
     // Pause only the mount process. The machine's agent keeps running, so the scheduler leaves the job where
     // it is.
     let mounts = worker.processes_with_option(&["mount.kosfs"]);
