@@ -78,12 +78,22 @@ pub(crate) fn refuse_vanished(dirs: &[DataDir]) -> Outcome<()> {
 }
 
 /// Records a node's first data directory, if the configuration file or the service has selected it.
+///
+/// Also records the selected directory if the node has left it. Release 0.3.0 follows no redirect, and would create a
+/// new filesystem there after a rollback.
 pub(crate) fn remember(node: &DataDir, selected_by: &DataDirArgs) -> Outcome<()> {
     // With `KOS_CONFIG=/dev/null`, the record has no place.
-    let has_no_place = fs::metadata(locations::config_file()).is_ok_and(|config| !config.is_file());
-    if has_no_place || !selected_by.is_configured && notify::socket().is_none() {
+    if fs::metadata(locations::config_file()).is_ok_and(|config| !config.is_file()) {
         return Ok(());
     }
+    if selected_by.is_configured || notify::socket().is_some() {
+        add(node)?;
+    }
+    let (selected, former) = (DataDir::all(selected_by)?, kos_rpc::first_dir::former_dirs(&node.path));
+    selected.iter().take(1).filter(|dir| former.contains(&dir.path)).try_for_each(add)
+}
+
+fn add(node: &DataDir) -> Outcome<()> {
     let mut known = read()?;
     if !known.iter().any(|recorded| names(recorded, node)) {
         known.push(if node.given.is_absolute() { node.given.clone() } else { node.path.clone() });

@@ -270,6 +270,15 @@ fn configured_directory_is_recorded_although_the_command_names_it_too() {
 }
 
 #[test]
+fn former_first_directory_is_recorded_so_that_no_release_starts_empty_there() {
+    let machine = standalone_with_data(b"data");
+    drain_first_disk(&machine);
+    let program = kos_tests::binary("kos");
+    machine.expect(&["env", "KOS_CONFIG=/etc/kosfs.toml", program.to_str().expect("a path"), "up"]);
+    assert_eq!(machine.expect(&["cat", "/etc/kosfs.data-dirs"]), format!("{FIRST}\n"));
+}
+
+#[test]
 fn node_does_not_return_to_the_mount_point_of_its_missing_disk() {
     let (data, machine) = (Rng::new(8).bytes(LEN), Machine::boot());
     ["/one", "/two"].iter().for_each(|dir| machine.attach_ext4(dir));
