@@ -45,7 +45,7 @@ use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
 
-pub(crate) use supervisor::supervise;
+pub(crate) use supervisor::{kill, supervise};
 
 use colocated::ColocatedDaemon;
 use devices::{DeviceCheck, DeviceMonitor};

@@ -1,7 +1,8 @@
 //! Keeps the daemon's local agents running, with one process for each agent name. An agent that an earlier
 //! daemon started is left running, and is replaced when it exits.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use kos_rpc::AgentCommand;
 use kos_types::{Error, Result};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::agent_lock;
 
@@ -75,6 +78,24 @@ pub(crate) fn supervise(
         thread.map_err(|e| Error::io("cannot start the thread that supervises an agent", &e))?;
     }
     Ok(AgentSupervisor(is_stopped))
+}
+
+/// Kills the agent called `name` that was started for the data directory `state`, which also ends its tasks. An earlier
+/// daemon may have started the agent, so only its command line identifies it.
+pub(crate) fn kill(name: &str, state: &Path) -> std::io::Result<()> {
+    for entry in std::fs::read_dir("/proc")? {
+        let entry = entry?;
+        let pid = entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?));
+        // A process may have ended since it was listed.
+        let (Some(pid), Ok(line)) = (pid, std::fs::read(entry.path().join("cmdline"))) else { continue };
+        let words: Vec<_> = line.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
+        if words.get(1..3).is_some_and(|mode| mode == ["--agent", name])
+            && words.iter().any(|word| Path::new(word).starts_with(state))
+        {
+            kill_process(pid, Signal::KILL).or_else(|e| if e == Errno::SRCH { Ok(()) } else { Err(e) })?;
+        }
+    }
+    Ok(())
 }
 
 /// Builds the command that runs this executable as an agent. The agent gets its own process group, so that it

@@ -104,12 +104,18 @@ pub(super) fn serve(
 }
 
 /// If another data directory has replaced `state`, waits for the running agents to lock their files there. The next
-/// daemon then keeps those agents and their jobs.
+/// daemon then keeps those agents and their jobs. It would start the tasks of any other agent a second time, so such an
+/// agent is killed. An agent of release 0.3.0 never follows.
 fn await_agents(state: &Path, args: &Args) {
     let (first, began) = (kos_rpc::first_dir::current(state), Instant::now());
     let has_followed = |name: &String| agent_lock::is_held(&first, name) == Ok(Some(true));
     while first != state && !super::agents(args).iter().all(has_followed) && began.elapsed() < AGENT_TIMEOUT {
         std::thread::sleep(AGENT_POLL);
+    }
+    for name in super::agents(args).iter().filter(|name| first != state && !has_followed(name)) {
+        if let Err(e) = crate::agent::kill(name, state) {
+            kos_types::log!("fabricd: cannot stop the agent {name}, so its tasks may run twice: {e}");
+        }
     }
 }
 

@@ -162,6 +162,21 @@ os.write(3, b'second'); open('/var/lib/written', 'w'); time.sleep(600)";
 }
 
 #[test]
+fn tasks_of_an_agent_that_does_not_follow_the_first_directory_never_run_twice_at_once() {
+    let machine = standalone_with_data(b"data");
+    let script = "exec 9>>/kos/mem/runs; flock -n 9 || echo twice >&9; echo run >&9; exec sleep 600";
+    machine.submit_job("long", "--cpus=1", script);
+    let runs = || machine.run(&["cat", "/kos/mem/runs"]).1;
+    wait_for("the job", || runs() == "run\n");
+    for agent in machine.processes_with_option(&["--agent"]) {
+        rustix::process::kill_process(agent, rustix::process::Signal::STOP).expect("a signal");
+    }
+    machine.break_disk(FIRST);
+    wait_for("the second attempt", || runs().matches("run").count() == 2);
+    assert_eq!(runs(), "run\nrun\n");
+}
+
+#[test]
 fn standalone_node_survives_its_first_disk_with_closed_files_and_jobs() {
     let data = Rng::new(4).bytes(LEN);
     let machine = standalone_with_data(&data);
