@@ -83,6 +83,8 @@ pub(crate) fn supervise(
 /// Kills the agent called `name` that was started for the data directory `state`, which also ends its tasks. An earlier
 /// daemon may have started the agent, so only its command line identifies it.
 pub(crate) fn kill(name: &str, state: &Path) -> std::io::Result<()> {
+    // A container can have the same paths.
+    let (socket, namespace) = (state.join("kos.sock"), std::fs::read_link("/proc/self/ns/mnt")?);
     for entry in std::fs::read_dir("/proc")? {
         let entry = entry?;
         let pid = entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?));
@@ -90,7 +92,8 @@ pub(crate) fn kill(name: &str, state: &Path) -> std::io::Result<()> {
         let (Some(pid), Ok(line)) = (pid, std::fs::read(entry.path().join("cmdline"))) else { continue };
         let words: Vec<_> = line.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
         if words.get(1..3).is_some_and(|mode| mode == ["--agent", name])
-            && words.iter().any(|word| Path::new(word).starts_with(state))
+            && words.contains(&socket.as_os_str())
+            && std::fs::read_link(entry.path().join("ns/mnt")).is_ok_and(|theirs| theirs == namespace)
         {
             kill_process(pid, Signal::KILL).or_else(|e| if e == Errno::SRCH { Ok(()) } else { Err(e) })?;
         }
