@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, bind, socket_with};
 
-use super::handle::{self, InodeHandle};
+use super::handle::InodeHandle;
 use super::packet::{Packet, receive, send};
 use super::service::{GpuClient, GpuMemoryService};
 use super::socket_path::short_path;
