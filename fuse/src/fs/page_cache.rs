@@ -251,9 +251,10 @@ impl<F: Fabric> Fs<F> {
     /// Drops appended data that the kernel has cached at the wrong offset. `range` is where the kernel cached it.
     ///
     /// The invalidation is only queued here, because the kernel may keep a page locked until the mount
-    /// replies to the write.
-    pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, range: OffsetLen) {
-        if self.files.is_cached(ino) {
+    /// replies to the write. A direct append has cached nothing, and a late invalidation would make the kernel ignore
+    /// the size that it fetches for the program's next `lseek`.
+    pub(crate) fn invalidate_misplaced_append(&self, (ino, handle): (Ino, u64), range: OffsetLen) {
+        if self.files.is_cached(ino) && !self.is_direct(handle) {
             self.leases.notify_then(ino, KernelNotification::Invalidate(to_span(range)), Box::new(|| ()));
         }
     }

@@ -2,7 +2,7 @@
 //! kernel, and as on one before 6.6, where descriptors that can be mapped always use the page cache.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -135,6 +135,20 @@ fn cached_reader_sees_direct_writes_and_appends(mounts: &Mounts) {
             overwrite(path, off, &data);
             model[off as usize..][..len].copy_from_slice(&data);
         }
+    }
+}
+
+fn seek_after_an_append_finds_the_end_of_a_truncated_file(mounts: &Mounts) {
+    let [here, there] = mounts.quiet_file("file", &[1; 9000]);
+    let (reader, other) =
+        (File::open(&here).expect("open"), File::options().write(true).open(there).expect("open"));
+    let mut log = File::options().append(true).open(&here).expect("open");
+    for step in 0..100 {
+        other.set_len(9000).expect("extend");
+        assert_eq!(read_at(&reader, 0, 9000).len(), 9000);
+        other.set_len(1000).expect("truncate");
+        log.write_all(&[2; 10]).expect("append");
+        assert_eq!(log.seek(SeekFrom::End(0)).expect("seek"), 1010, "step {step}");
     }
 }
 
@@ -417,6 +431,7 @@ on_both_kernels!(
     pages_outlast_a_lease_unless_the_contents_change,
     write_under_another_consistency_mode_is_seen,
     cached_reader_sees_direct_writes_and_appends,
+    seek_after_an_append_finds_the_end_of_a_truncated_file,
     direct_write_and_mapped_store_share_a_page,
     write_survives_recalls_and_refills,
     appended_bytes_of_a_relaxed_file_are_not_zeros,

@@ -88,7 +88,7 @@ impl WriteCompletion {
             finish_sync(fs, node, synced, reply);
         }
         if is_misplaced {
-            fs.invalidate_misplaced_append(node, (off, len.into()));
+            fs.invalidate_misplaced_append((node, handle), (off, len.into()));
         }
     }
 }
