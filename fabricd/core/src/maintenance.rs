@@ -79,6 +79,8 @@ pub(crate) fn begin<T: MetadataRead>(
     }
     let (mut all, now) = (open_windows(txn)?, txn.now.secs);
     let (until, reason) = (secs.map(|secs| now.saturating_add_unsigned(secs)), reason.to_owned());
+    // A machine that is now going to stop must not overtake one that has already been told that it may.
+    all.retain(|window| window.machine != machine || window.until.is_some() || until.is_none());
     let is_full = all.len() >= WINDOWS_MAX;
     match all.iter_mut().find(|window| window.machine == machine) {
         Some(window) => (window.until, window.reason) = (until, reason),
