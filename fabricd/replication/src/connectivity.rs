@@ -48,10 +48,11 @@ impl ReplicaInner {
         unreachable: &BTreeSet<NodeId>,
     ) -> Result<()> {
         let in_sync = self.cluster_state().map(|record| record.in_sync.clone()).unwrap_or_default();
-        // A machine in maintenance would return the leadership at once.
-        let candidates = &in_sync - &lock(&self.in_maintenance);
-        let others: Vec<_> = candidates
+        let urgency = |node: &NodeId| lock(&self.in_maintenance).get(node).copied();
+        let others: Vec<_> = in_sync
             .into_iter()
+            // A machine that stops sooner would return the leadership at once.
+            .filter(|node| urgency(node) <= urgency(&self.node_id))
             .filter(|node| *node != self.node_id && !unreachable.contains(node))
             .collect();
         if unreachable.is_empty() {

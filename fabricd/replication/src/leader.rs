@@ -1,7 +1,7 @@
 //! The leader's side of replication. This module writes changes to the local replica. It also passes events
 //! to the `LeaderStateMachine` of `kos_core`, and performs the actions that the state machine asks for.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, MutexGuard};
@@ -13,6 +13,7 @@ use kos_core::cluster::{
     PendingResponse, REPLACE_REPLICA_AFTER, ReplicaProgress, ReplicaTask, ReplicationChannel,
     ReplicationRequest, roles,
 };
+use kos_core::maintenance::StopUrgency;
 use kos_raft::{RaftEvent, now};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
@@ -101,8 +102,8 @@ impl LeaderHandle {
         }
     }
 
-    /// Names the machines that are in maintenance. If this one is among them, it transfers the leadership.
-    pub fn set_in_maintenance(&self, nodes: BTreeSet<NodeId>) {
+    /// Names the machines that are in maintenance. The leadership moves to one that stops later than this one.
+    pub fn set_in_maintenance(&self, nodes: BTreeMap<NodeId, StopUrgency>) {
         *lock(&self.0.in_maintenance) = nodes;
     }
 

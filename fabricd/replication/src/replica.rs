@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use kos_core::cluster::{
     ClusterEntry, ClusterState, HEARTBEAT, LeaderEvent, LeaderStateMachine, ReplicaStateMachine, TermHistory,
 };
+use kos_core::maintenance::StopUrgency;
 use kos_raft::{Raft, RaftEvent, now};
 use kos_types::state_files::CLUSTER_FILES;
 use kos_types::{Error, Kind, NodeId, Result, lock};
@@ -128,7 +129,7 @@ pub(crate) struct ReplicaInner {
     /// searches while it cannot reach some machine.
     pub(crate) found_no_better: AtomicBool,
     /// The machines that should not lead, as the current or last leadership on this machine has reported them.
-    pub(crate) in_maintenance: Mutex<BTreeSet<NodeId>>,
+    pub(crate) in_maintenance: Mutex<BTreeMap<NodeId, StopUrgency>>,
     pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
     roles: Mutex<Sender<ReplicaRole>>,
     /// The digest that the leader requested last, with its sequence number.

@@ -1,6 +1,7 @@
 //! Taking nodes out of service, by a drain or for maintenance. If that concerns the leader's own machine, another
 //! machine must take over.
 
+use kos_core::maintenance::stop_urgencies;
 use kos_types::admin::AdminOp;
 use kos_types::{Fabric as _, NodeId, Op, Result};
 
@@ -36,13 +37,7 @@ impl MetadataServer {
     /// Keeps the leadership away from the nodes that are in maintenance.
     pub(crate) fn avoid_leaders_in_maintenance(&self) {
         if let Some(lead) = self.state.db.leadership() {
-            lead.set_in_maintenance(
-                self.maintenance()
-                    .open()
-                    .iter()
-                    .filter_map(|window| NodeId::from_name(&window.machine))
-                    .collect(),
-            );
+            lead.set_in_maintenance(stop_urgencies(&self.maintenance().open()));
         }
     }
 

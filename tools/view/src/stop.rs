@@ -134,9 +134,11 @@ fn storage_risks(status: &Value, node: &Value) -> Vec<StopRisk> {
         return risks;
     }
     let is_in = |window: &Value, node: &Value| window["machine"] == node_name(node);
-    let is_in_maintenance = list(status, "maintenance").any(|window| is_in(window, node));
+    let window_of = |node: &Value| list(status, "maintenance").find(|window| is_in(window, node));
+    let has_free_replica = up.iter().any(|other| other["copy"].is_string() && window_of(other).is_none());
+    let hands_over = window_of(node).is_some_and(|window| !window["until"].is_null() || has_free_replica);
     if own.iter().any(|node| node["id"] == status["leader"])
-        && (is_in_maintenance || status["leader_may_fail"] != true)
+        && (hands_over || status["leader_may_fail"] != true)
     {
         risks.push(StopRisk::Leads);
     }
@@ -207,6 +209,16 @@ mod tests {
         );
         status["maintenance"] = json!([{ "machine": "node-3", "until": null }]);
         assert_eq!(risks(&status, "node-2"), []);
+    }
+
+    #[test]
+    fn leader_waits_for_no_handover_if_all_machines_only_keep_jobs_away() {
+        let mut status = cluster(3);
+        let window = |id| json!({ "machine": format!("node-{id}"), "until": null });
+        status["maintenance"] = (1..=2).map(window).collect();
+        assert_eq!(risks(&status, "node-1"), [StopRisk::Leads]);
+        status["maintenance"] = (1..=3).map(window).collect();
+        assert_eq!(risks(&status, "node-1"), []);
     }
 
     #[test]

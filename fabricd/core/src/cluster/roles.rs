@@ -1,11 +1,12 @@
 //! Chooses the machines that hold metadata replicas, and the Raft voters among them.
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use kos_types::NodeId;
 
 use super::state::{ClusterMachine, ClusterState, MachineRole};
+use crate::maintenance::StopUrgency;
 
 /// Returns the number of metadata replicas for a cluster of this size:
 ///
@@ -112,17 +113,20 @@ pub fn voters(
 }
 
 /// Chooses the next leader if the current leader's machine is drained or in maintenance. The chosen machine must be in
-/// the set `ready`, have an in-sync replica, and be in normal service. Returns `None` if the leader can stay or no
-/// machine qualifies.
+/// the set `ready`, have an in-sync replica, not be drained, and stop later than the leader. Returns `None` if the leader
+/// can stay or no machine qualifies.
 #[must_use]
 pub fn successor(
     cluster: &ClusterState,
     ready: &BTreeSet<NodeId>,
-    in_maintenance: &BTreeSet<NodeId>,
+    in_maintenance: &BTreeMap<NodeId, StopUrgency>,
 ) -> Option<NodeId> {
-    let must_not_lead = |node: NodeId| is_drained(cluster, node) || in_maintenance.contains(&node);
-    cluster.leader.filter(|(_, leader)| must_not_lead(*leader))?;
-    cluster.in_sync.intersection(ready).copied().find(|node| !must_not_lead(*node))
+    let (_, leader) = cluster.leader?;
+    let urgency = |node: &NodeId| in_maintenance.get(node);
+    let candidates = cluster.in_sync.intersection(ready).copied().filter(|node| !is_drained(cluster, *node));
+    candidates
+        .min_by_key(urgency)
+        .filter(|best| is_drained(cluster, leader) || urgency(best) < urgency(&leader))
 }
 
 /// Returns true if the machine is drained or being drained, and must therefore give up its metadata replica

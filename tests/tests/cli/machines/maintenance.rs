@@ -36,6 +36,22 @@ fn machines_stop_in_turn_and_never_together() {
 }
 
 #[test]
+fn machines_that_run_no_jobs_reboot_in_turn() {
+    let (machines, _switch) = cluster(3);
+    let [first, second, _] = &machines[..] else { unreachable!() };
+    for machine in machines.iter().rev() {
+        machine.kos(&["maintenance", "begin", "--for", "none"]);
+    }
+    for machine in [first, second] {
+        machine.kos(&["maintenance", "begin"]);
+    }
+    first.kos(&["maintenance", "check", "--wait", "--timeout", "2m"]);
+    assert!(!first.is_leader());
+    let (code, why) = second.try_kos(&["maintenance", "check"]);
+    assert!(code == Some(4) && why.contains("node-1 is in maintenance"), "{code:?}: {why}");
+}
+
+#[test]
 fn jobs_save_their_state_when_the_leader_is_evacuated_and_when_a_machine_stops() {
     let (machines, _switch) = cluster(3);
     let [first, second, third] = &machines[..] else { unreachable!() };

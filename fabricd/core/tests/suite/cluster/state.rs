@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, roles};
+use kos_core::maintenance::{MaintenanceWindow, StopUrgency, stop_urgencies};
 use kos_types::{Kind, NodeId};
 
 const DAY: u64 = 24 * 3600;
@@ -222,20 +223,41 @@ fn only_answering_machines_become_voters() {
     );
 }
 
+fn in_maintenance(expiries: &[(u16, Option<i64>)]) -> BTreeMap<NodeId, StopUrgency> {
+    let window = |&(node, until): &(_, _)| MaintenanceWindow {
+        machine: format!("node-{node}"),
+        since: 0,
+        until,
+        reason: String::new(),
+    };
+    stop_urgencies(&Vec::from_iter(expiries.iter().map(window)))
+}
+
+#[test]
+fn leadership_moves_to_the_machine_that_stops_last() {
+    let mut state = cluster(&[None; 3]);
+    converge_placement(&mut state, &[]);
+    let successor = |expiries| roles::successor(&state, &state.copies, &in_maintenance(expiries));
+    assert_eq!(successor(&[(1, None), (2, None)]), Some(NodeId(3)));
+    assert_eq!(successor(&[(3, None), (2, None), (1, None)]), None);
+    assert_eq!(successor(&[(2, None), (3, None), (1, Some(9))]), Some(NodeId(2)));
+    assert_eq!(successor(&[(1, Some(9)), (2, Some(9)), (3, Some(9))]), Some(NodeId(3)));
+    assert_eq!(successor(&[(2, Some(9)), (3, Some(9)), (1, Some(9))]), None);
+}
+
 #[test]
 fn drained_leader_keeps_its_replica_until_it_has_a_successor() {
     let mut state = cluster(&[None; 4]);
     converge_placement(&mut state, &[]);
-    assert_eq!(roles::successor(&state, &state.copies, &nodes(&[])), None);
-    assert_eq!(roles::successor(&state, &state.copies, &state.copies), None, "all are in maintenance");
+    assert_eq!(roles::successor(&state, &state.copies, &BTreeMap::new()), None);
     for node in [1, 2] {
         state
             .apply(ClusterEntry::State { node: NodeId(node), state: MachineRole::Drained, now: 5 })
             .expect("drains");
     }
-    assert_eq!(roles::successor(&state, &state.copies, &nodes(&[])), Some(NodeId(3)));
-    assert_eq!(roles::successor(&state, &nodes(&[1, 2]), &nodes(&[])), None);
-    assert_eq!(roles::successor(&state, &state.copies, &nodes(&[3])), None);
+    assert_eq!(roles::successor(&state, &state.copies, &BTreeMap::new()), Some(NodeId(3)));
+    assert_eq!(roles::successor(&state, &nodes(&[1, 2]), &BTreeMap::new()), None);
+    assert_eq!(roles::successor(&state, &state.copies, &in_maintenance(&[(3, None)])), Some(NodeId(3)));
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 3, 4]));
     state.apply(ClusterEntry::Leads { term: 4, node: NodeId(3) }).expect("a later term");
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[3, 4]));
