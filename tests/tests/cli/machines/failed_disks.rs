@@ -289,6 +289,7 @@ fn former_first_directory_is_recorded_so_that_no_release_starts_empty_there() {
     let machine = standalone_with_data(b"data");
     drain_first_disk(&machine);
     let program = kos_tests::binary("kos");
+    machine.expect(&["touch", "/etc/kosfs.toml"]);
     machine.expect(&["env", "KOS_CONFIG=/etc/kosfs.toml", program.to_str().expect("a path"), "up"]);
     assert_eq!(machine.expect(&["cat", "/etc/kosfs.data-dirs"]), format!("{FIRST}\n"));
 }
