@@ -4,11 +4,12 @@
 //! The committer collects the commands of concurrent callers into a group. `kos_core` computes the group's
 //! changes. The committer writes them to the metadata store before it starts the next group.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kos_core::cluster::roles::{self, Handicap};
 use kos_core::upstream::LinkRecord;
 use kos_core::visibility;
 use kos_core::{MetadataRead, Overlay, backlog, keys, read, truncation};
@@ -103,8 +104,6 @@ pub(crate) struct NodeState {
     pub(crate) backup: AtomicBool,
     /// The health of the metadata store.
     pub(crate) metadata: Arc<MetadataHealth>,
-    /// Whether the metadata's disk has had enough space at some time in this term.
-    pub(crate) has_had_space: AtomicBool,
 }
 
 /// A group of commands is closed when its changes reach this size, so that followers can receive and write it quickly.
@@ -256,21 +255,29 @@ impl NodeState {
         ran.into_iter().map(end).collect()
     }
 
-    /// Checks that the metadata may grow. If only this machine's disk has filled up, passes the leadership on instead of
-    /// failing. A leader that has never had space in its term stays, so that full machines do not take turns.
+    /// Checks that the metadata may grow. A leader whose disk is full continues if it is about to pass the leadership
+    /// to a machine that has space.
     fn check_growth(&self) -> Result<()> {
-        let Err(e) = reserve::check_growth(&self.db.dir()) else {
-            self.has_had_space.store(true, Ordering::Relaxed);
-            return Ok(());
-        };
-        let has_space = |node: &NodeId| {
-            let node = self.stripes.pool.nodes().find(*node);
-            node.is_ok_and(|node| !node.is_local && node.accepts_shards() && node.status().bytes_free > 0)
-        };
-        let may_resign = self.has_had_space.load(Ordering::Relaxed)
-            && self.db.cluster_state().is_some_and(|cluster| cluster.in_sync.iter().any(has_space));
-        self.db.leadership().filter(|lead| may_resign && lead.can_fail_over()).ok_or(e)?.resign();
-        Ok(())
+        reserve::check_growth(&self.db.dir()).or_else(|full| {
+            let handicaps = self.handicaps();
+            let successor = self
+                .db
+                .cluster_state()
+                .and_then(|cluster| roles::successor(&cluster, &cluster.in_sync, &handicaps));
+            let has_space = |node| handicaps.get(&node) < Some(&Handicap::FullDisk);
+            let can_fail_over = self.db.leadership().is_some_and(|lead| lead.can_fail_over());
+            if can_fail_over && successor.is_some_and(has_space) { Ok(()) } else { Err(full) }
+        })
+    }
+
+    /// Returns the machines that should not lead, and why.
+    pub(crate) fn handicaps(&self) -> BTreeMap<NodeId, Handicap> {
+        let mut full = self.stripes.pool.nodes().lacking_metadata_space();
+        // The leader learns about its own disk before the next poll.
+        if reserve::check_growth(&self.db.dir()).is_err() {
+            full.extend(self.db.cluster_state().and_then(|cluster| cluster.leader).map(|(_, leader)| leader));
+        }
+        roles::handicaps(&self.stripes.maintenance.open(), &full)
     }
 
     /// Whether no machine can run the previous release any more.

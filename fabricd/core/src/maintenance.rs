@@ -1,14 +1,12 @@
 //! Stores which machines are in maintenance. Such a machine gets no new jobs and avoids leading, but keeps its data.
 
 use alloc::borrow::ToOwned;
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::cmp::Reverse;
 
 use kos_types::admin::{MAINTENANCE_SECS_MAX, NONE, REASON_BYTES_MAX};
-use kos_types::{Error, Kind, NodeId, Result};
+use kos_types::{Error, Kind, Result};
 
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
@@ -44,26 +42,6 @@ impl MaintenanceWindow {
         let until = self.until.map_or_else(|| NONE.to_owned(), |until| until.to_string());
         format!("{} {} {until} {}\n", self.machine, self.since, self.reason)
     }
-}
-
-/// How soon a machine in maintenance is going to stop. A greater value stops sooner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StopUrgency {
-    /// The maintenance has no expiry, and only keeps jobs away.
-    NotPlanned,
-    /// The position in the list of windows, which is the order in which machines may stop.
-    Queued(Reverse<usize>),
-}
-
-/// Returns the urgency of each node that has one of the `windows`.
-#[must_use]
-pub fn stop_urgencies(windows: &[MaintenanceWindow]) -> BTreeMap<NodeId, StopUrgency> {
-    let urgency = |(position, window): (usize, &MaintenanceWindow)| {
-        let urgency =
-            window.until.map_or(StopUrgency::NotPlanned, |_| StopUrgency::Queued(Reverse(position)));
-        Some((NodeId::from_name(&window.machine)?, urgency))
-    };
-    windows.iter().enumerate().filter_map(urgency).collect()
 }
 
 /// Returns the stored windows in the order in which they began. Some may have expired.

@@ -48,11 +48,11 @@ impl ReplicaInner {
         unreachable: &BTreeSet<NodeId>,
     ) -> Result<()> {
         let in_sync = self.cluster_state().map(|record| record.in_sync.clone()).unwrap_or_default();
-        let urgency = |node: &NodeId| lock(&self.in_maintenance).get(node).copied();
+        let handicap = |node: &NodeId| lock(&self.handicaps).get(node).copied();
         let others: Vec<_> = in_sync
             .into_iter()
-            // A machine that stops sooner would return the leadership at once.
-            .filter(|node| urgency(node) <= urgency(&self.node_id))
+            // A machine with a greater handicap would return the leadership at once.
+            .filter(|node| handicap(node) <= handicap(&self.node_id))
             .filter(|node| *node != self.node_id && !unreachable.contains(node))
             .collect();
         if unreachable.is_empty() {

@@ -13,7 +13,6 @@ use kos_core::cluster::{
     PendingResponse, REPLACE_REPLICA_AFTER, ReplicaProgress, ReplicaTask, ReplicationChannel,
     ReplicationRequest, roles,
 };
-use kos_core::maintenance::StopUrgency;
 use kos_raft::{RaftEvent, now};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
@@ -102,9 +101,9 @@ impl LeaderHandle {
         }
     }
 
-    /// Names the machines that are in maintenance. The leadership moves to one that stops later than this one.
-    pub fn set_in_maintenance(&self, nodes: BTreeMap<NodeId, StopUrgency>) {
-        *lock(&self.0.in_maintenance) = nodes;
+    /// Names the machines that should not lead. The leadership moves to one with a smaller handicap than this one.
+    pub fn set_handicaps(&self, handicaps: BTreeMap<NodeId, roles::Handicap>) {
+        *lock(&self.0.handicaps) = handicaps;
     }
 
     /// Returns whether this node has other nodes beside it, but none that may hold a replica.
@@ -596,7 +595,7 @@ impl ReplicaInner {
                 self.queues.has_cluster_files(*node) && (current.len() == 1 || current.contains(node))
             };
             let ready = answering.iter().copied().filter(can_lead).collect();
-            let successor = roles::successor(&cluster_state, &ready, &lock(&self.in_maintenance));
+            let successor = roles::successor(&cluster_state, &ready, &lock(&self.handicaps));
             if let Some(successor) = successor.filter(|_| is_settled) {
                 self.step_leader(LeaderEvent::BetterConnected(successor));
             }

@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_core::cluster::roles::Handicap;
 use kos_core::cluster::{
     ClusterEntry, ClusterState, HEARTBEAT, LeaderEvent, LeaderStateMachine, ReplicaStateMachine, TermHistory,
 };
-use kos_core::maintenance::StopUrgency;
 use kos_raft::{Raft, RaftEvent, now};
 use kos_types::state_files::CLUSTER_FILES;
 use kos_types::{Error, Kind, NodeId, Result, lock};
@@ -129,7 +129,7 @@ pub(crate) struct ReplicaInner {
     /// searches while it cannot reach some machine.
     pub(crate) found_no_better: AtomicBool,
     /// The machines that should not lead, as the current or last leadership on this machine has reported them.
-    pub(crate) in_maintenance: Mutex<BTreeMap<NodeId, StopUrgency>>,
+    pub(crate) handicaps: Mutex<BTreeMap<NodeId, Handicap>>,
     pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
     roles: Mutex<Sender<ReplicaRole>>,
     /// The digest that the leader requested last, with its sequence number.
@@ -208,7 +208,7 @@ impl Replica {
             queues: PeerQueues::new(inner.clone()),
             is_searching: AtomicBool::new(false),
             found_no_better: AtomicBool::new(false),
-            in_maintenance: Mutex::default(),
+            handicaps: Mutex::default(),
             versions: Mutex::default(),
             digest: Mutex::default(),
             parts: Mutex::default(),

@@ -251,7 +251,7 @@ impl Leadership {
         let none = BTreeSet::new();
         let replicas = cluster_state.as_ref().map_or(&none, |cluster_state| &cluster_state.copies);
         self.view.node.note_lagging_replicas();
-        self.view.node.avoid_leaders_in_maintenance();
+        self.view.node.update_handicaps();
         // Take the waiting requests before reading any file, so that the commit includes all their changes.
         let waiters: Vec<_> = self.waiters.iter().flat_map(Receiver::try_iter).take(WAITERS_MAX).collect();
         let has_changed =

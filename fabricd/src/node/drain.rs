@@ -1,11 +1,11 @@
 //! Taking nodes out of service, by a drain or for maintenance. If that concerns the leader's own machine, another
 //! machine must take over.
 
-use kos_core::maintenance::stop_urgencies;
 use kos_types::admin::AdminOp;
 use kos_types::{Fabric as _, NodeId, Op, Result};
 
 use super::MetadataServer;
+use crate::local::reserve;
 use crate::storage::nodes::RemoteNodes;
 use crate::windows::MaintenanceWindows;
 
@@ -34,11 +34,16 @@ impl MetadataServer {
         self.sync()
     }
 
-    /// Keeps the leadership away from the nodes that are in maintenance.
-    pub(crate) fn avoid_leaders_in_maintenance(&self) {
+    /// Keeps the leadership away from the nodes that are in maintenance or have a full disk.
+    pub(crate) fn update_handicaps(&self) {
         if let Some(lead) = self.state.db.leadership() {
-            lead.set_in_maintenance(stop_urgencies(&self.maintenance().open()));
+            lead.set_handicaps(self.state.handicaps());
         }
+    }
+
+    /// Whether this machine's disk is so full that the metadata must not grow.
+    pub(crate) fn lacks_metadata_space(&self) -> bool {
+        reserve::check_growth(&self.state.db.dir()).is_err()
     }
 
     /// Marks a node as lagging if its metadata replica has fallen behind. Such a node may have a hung disk,

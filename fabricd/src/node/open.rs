@@ -166,7 +166,6 @@ impl MetadataServer {
         let state = NodeState {
             sealed_caches: CacheCoordinator::new(cache.transpose()?, options.cluster.listen.is_some()),
             stripes: Stripes::new(pool, Arc::clone(&db), Arc::clone(&counters), Arc::clone(events))?,
-            has_had_space: crate::local::reserve::check_growth(&db.dir()).is_ok().into(),
             db,
             counters,
             jobs_changed: Arc::default(),

@@ -287,6 +287,10 @@ impl ShardStore for ShardNodeState {
             MachinePart::Crashes => serde_json::json!(kos_types::crash_guard::recent()).to_string(),
             MachinePart::Transports => serde_json::json!(kos_rpc::peer_transports()).to_string(),
             MachinePart::Panics => crate::maintenance::panics::describe(),
+            MachinePart::MetadataShortage => crate::local::reserve::check_growth(&self.state)
+                .err()
+                .map(|e| e.to_string())
+                .unwrap_or_default(),
             MachinePart::Cpu => machine::cpu(),
             MachinePart::Memory => machine::memory(tiers.ram_usage(), Vec::new()),
             MachinePart::Disks => machine::disks(tiers.shard_dirs()),

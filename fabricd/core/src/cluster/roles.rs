@@ -2,11 +2,12 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 use kos_types::NodeId;
 
 use super::state::{ClusterMachine, ClusterState, MachineRole};
-use crate::maintenance::StopUrgency;
+use crate::maintenance::MaintenanceWindow;
 
 /// Returns the number of metadata replicas for a cluster of this size:
 ///
@@ -112,21 +113,48 @@ pub fn voters(
     }
 }
 
-/// Chooses the next leader if the current leader's machine is drained or in maintenance. The chosen machine must be in
-/// the set `ready`, have an in-sync replica, not be drained, and stop later than the leader. Returns `None` if the leader
-/// can stay or no machine qualifies.
+/// A reason for a machine not to lead. A greater value is a stronger reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Handicap {
+    /// The machine is in a maintenance without an expiry, which only keeps jobs away.
+    Maintenance,
+    /// The disk of the machine's replica is so full that the machine would refuse new files.
+    FullDisk,
+    /// The machine is going to stop. The value is its position in the order in which machines may stop.
+    PlannedStop(Reverse<usize>),
+}
+
+/// Returns the strongest handicap of each node that has one of the `windows`, or a full disk.
+#[must_use]
+pub fn handicaps(windows: &[MaintenanceWindow], full: &[NodeId]) -> BTreeMap<NodeId, Handicap> {
+    let of_window = |(position, window): (usize, &MaintenanceWindow)| {
+        let handicap =
+            window.until.map_or(Handicap::Maintenance, |_| Handicap::PlannedStop(Reverse(position)));
+        Some((NodeId::from_name(&window.machine)?, handicap))
+    };
+    let mut all: BTreeMap<_, _> = windows.iter().enumerate().filter_map(of_window).collect();
+    for node in full {
+        let handicap = all.entry(*node).or_insert(Handicap::FullDisk);
+        *handicap = Handicap::FullDisk.max(*handicap);
+    }
+    all
+}
+
+/// Chooses the next leader if the current leader's machine is drained or has a handicap. The chosen machine must be in
+/// the set `ready`, have an in-sync replica, not be drained, and have a smaller handicap than the leader. Returns `None`
+/// if the leader can stay or no machine qualifies.
 #[must_use]
 pub fn successor(
     cluster: &ClusterState,
     ready: &BTreeSet<NodeId>,
-    in_maintenance: &BTreeMap<NodeId, StopUrgency>,
+    handicaps: &BTreeMap<NodeId, Handicap>,
 ) -> Option<NodeId> {
     let (_, leader) = cluster.leader?;
-    let urgency = |node: &NodeId| in_maintenance.get(node);
+    let handicap = |node: &NodeId| handicaps.get(node);
     let candidates = cluster.in_sync.intersection(ready).copied().filter(|node| !is_drained(cluster, *node));
     candidates
-        .min_by_key(urgency)
-        .filter(|best| is_drained(cluster, leader) || urgency(best) < urgency(&leader))
+        .min_by_key(handicap)
+        .filter(|best| is_drained(cluster, leader) || handicap(best) < handicap(&leader))
 }
 
 /// Returns true if the machine is drained or being drained, and must therefore give up its metadata replica

@@ -24,6 +24,13 @@ pub(super) fn format_node_ids(nodes: impl Iterator<Item = NodeId>) -> Option<Str
 }
 
 impl DaemonView {
+    fn full_metadata_disk_remark(&self) -> Option<String> {
+        self.node.lacks_metadata_space().then(|| {
+            let machine = self.leader_id.map(|id| format!(" of node {}", id.0)).unwrap_or_default();
+            format!("the metadata disk{machine} is full, so creating files can fail: free space on the disk of the first data directory")
+        })
+    }
+
     /// Returns a message that names the unreachable nodes and says what to do, if there are any.
     fn unreachable_nodes_remark(&self) -> Option<String> {
         let others = self.node.storage_nodes();
@@ -144,7 +151,7 @@ impl DaemonView {
             why.extend(self.nearly_full_remark());
         }
         match self.node.bytes_free() {
-            Ok(free) if free >= FULL_BYTES => {}
+            Ok(free) if free >= FULL_BYTES => why.extend(self.full_metadata_disk_remark()),
             Ok(_) => why
                 .push("the data directories are full: delete files or free space on their disks".to_owned()),
             Err(e) => why.push(e.to_string()),

@@ -141,6 +141,11 @@ impl RemoteNodes {
         self.all().iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
     }
 
+    /// Returns the nodes that would refuse new files if they led.
+    pub(crate) fn lacking_metadata_space(&self) -> Vec<NodeId> {
+        self.all().iter().filter(|node| node.lacks_metadata_space()).map(|node| node.client.node()).collect()
+    }
+
     /// Gives up on the given nodes immediately, instead of waiting for them to come back. The caller must
     /// know that they hold no shards. An example is a node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {

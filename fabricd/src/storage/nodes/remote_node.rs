@@ -82,6 +82,8 @@ pub(crate) struct RemoteNode {
     status: Mutex<ShardStatus>,
     /// The data directories that accept no shards, as the node last described them.
     failed_disks: Mutex<BTreeSet<String>>,
+    /// Whether the disk of the node's metadata replica is nearly full. `None` if the node's release does not say.
+    lacks_metadata_space: Mutex<Option<bool>>,
     /// The number of the node's data directories, as of its last start or change of disks.
     disk_count: AtomicUsize,
     /// The node's counters at the last call of `poll_traffic`.
@@ -132,6 +134,7 @@ impl RemoteNode {
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             failed_disks: Mutex::default(),
+            lacks_metadata_space: Mutex::new(Some(false)),
             disk_count: AtomicUsize::new(0),
             traffic: Mutex::default(),
             host: Mutex::default(),
@@ -384,6 +387,9 @@ impl RemoteNode {
                 if !is_known || !self.has_told_rack.load(Ordering::Relaxed) {
                     self.poll_rack();
                 }
+                if !is_known || lock(&self.lacks_metadata_space).is_some() {
+                    self.poll_metadata_space(limit);
+                }
                 if is_known {
                     return NodeHealthEvent::None;
                 }
@@ -414,6 +420,22 @@ impl RemoteNode {
         if let Ok(rack) = told {
             *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
         }
+    }
+
+    fn poll_metadata_space(&self, limit: Duration) {
+        let answer = self.client.describe(MachinePart::MetadataShortage, limit);
+        let mut known = lock(&self.lacks_metadata_space);
+        *known = match answer {
+            Ok(shortage) => Some(!shortage.is_empty()),
+            // The next poll asks again.
+            Err(e) if e.kind() == Kind::TimedOut => known.or(Some(false)),
+            // Older releases reject the query.
+            Err(_) => None,
+        };
+    }
+
+    pub(super) fn lacks_metadata_space(&self) -> bool {
+        self.is_reachable() && *lock(&self.lacks_metadata_space) == Some(true)
     }
 
     /// Asks the node which of its disks have failed, unless the last answer still holds.

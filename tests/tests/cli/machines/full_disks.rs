@@ -29,6 +29,11 @@ fn await_writes(machines: &[Machine]) {
     wait_for("three replicas", || machines[1].replicas_in_sync() == 3);
 }
 
+fn nearly_fill(machine: &Machine) {
+    let fill = "fallocate -l $(($(df --output=avail -k /var/lib | tail -n 1) - 20000))K /var/lib/foreign";
+    machine.expect(&["sh", "-ec", fill]);
+}
+
 #[test]
 fn files_in_a_snapshot_can_be_deleted_from_a_full_pool() {
     let (machines, _switch) = cluster_with_disks("700M");
@@ -69,14 +74,21 @@ fn leader_whose_disk_fills_passes_the_leadership_on() {
     let (machines, _switch) = cluster_with_disks("400M");
     wait_for("good health", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
     assert!(machines[0].is_leader());
-    machines[0].expect(&[
-        "sh",
-        "-ec",
-        "fallocate -l $(($(df --output=avail -k /var/lib | tail -n 1) - 20000))K /var/lib/foreign",
-    ]);
+    nearly_fill(&machines[0]);
     let mut names = 0..;
     wait_for("another leader", || {
         machines[1].write(&format!("{:?}", names.next()), b"small");
         machines[1..].iter().any(Machine::is_leader)
     });
+}
+
+#[test]
+fn leadership_does_not_stay_on_a_machine_whose_disk_was_already_full() {
+    let (machines, _switch) = cluster_with_disks("400M");
+    let [first, second, third] = &machines[..] else { unreachable!() };
+    wait_for("good health", || third.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
+    nearly_fill(second);
+    first.kos(&["maintenance", "begin"]);
+    wait_for("the machine with space to lead", || third.is_leader());
+    third.write("new", b"small");
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, roles};
-use kos_core::maintenance::{MaintenanceWindow, StopUrgency, stop_urgencies};
+use kos_core::maintenance::MaintenanceWindow;
 use kos_types::{Kind, NodeId};
 
 const DAY: u64 = 24 * 3600;
@@ -223,26 +223,42 @@ fn only_answering_machines_become_voters() {
     );
 }
 
-fn in_maintenance(expiries: &[(u16, Option<i64>)]) -> BTreeMap<NodeId, StopUrgency> {
+fn handicaps(expiries: &[(u16, Option<i64>)], full: &[NodeId]) -> BTreeMap<NodeId, roles::Handicap> {
     let window = |&(node, until): &(_, _)| MaintenanceWindow {
         machine: format!("node-{node}"),
         since: 0,
         until,
         reason: String::new(),
     };
-    stop_urgencies(&Vec::from_iter(expiries.iter().map(window)))
+    roles::handicaps(&Vec::from_iter(expiries.iter().map(window)), full)
 }
 
 #[test]
 fn leadership_moves_to_the_machine_that_stops_last() {
     let mut state = cluster(&[None; 3]);
     converge_placement(&mut state, &[]);
-    let successor = |expiries| roles::successor(&state, &state.copies, &in_maintenance(expiries));
+    let successor = |expiries| roles::successor(&state, &state.copies, &handicaps(expiries, &[]));
     assert_eq!(successor(&[(1, None), (2, None)]), Some(NodeId(3)));
     assert_eq!(successor(&[(3, None), (2, None), (1, None)]), None);
     assert_eq!(successor(&[(2, None), (3, None), (1, Some(9))]), Some(NodeId(2)));
     assert_eq!(successor(&[(1, Some(9)), (2, Some(9)), (3, Some(9))]), Some(NodeId(3)));
     assert_eq!(successor(&[(2, Some(9)), (3, Some(9)), (1, Some(9))]), None);
+}
+
+#[test]
+fn leadership_avoids_full_disks_unless_the_leader_is_going_to_stop() {
+    let mut state = cluster(&[None; 3]);
+    converge_placement(&mut state, &[]);
+    let successor = |expiries: &[_], full: &[u16]| {
+        let full = Vec::from_iter(full.iter().copied().map(NodeId));
+        roles::successor(&state, &state.copies, &handicaps(expiries, &full))
+    };
+    assert_eq!(successor(&[], &[1, 2]), Some(NodeId(3)));
+    assert_eq!(successor(&[], &[1, 2, 3]), None);
+    assert_eq!(successor(&[(1, Some(9)), (2, None), (3, None)], &[2]), Some(NodeId(3)));
+    assert_eq!(successor(&[(1, None)], &[2, 3]), None);
+    assert_eq!(successor(&[(1, Some(9))], &[1, 2, 3]), Some(NodeId(2)));
+    assert_eq!(successor(&[(3, Some(9))], &[1, 2]), None);
 }
 
 #[test]
@@ -257,7 +273,7 @@ fn drained_leader_keeps_its_replica_until_it_has_a_successor() {
     }
     assert_eq!(roles::successor(&state, &state.copies, &BTreeMap::new()), Some(NodeId(3)));
     assert_eq!(roles::successor(&state, &nodes(&[1, 2]), &BTreeMap::new()), None);
-    assert_eq!(roles::successor(&state, &state.copies, &in_maintenance(&[(3, None)])), Some(NodeId(3)));
+    assert_eq!(roles::successor(&state, &state.copies, &handicaps(&[(3, None)], &[])), Some(NodeId(3)));
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 3, 4]));
     state.apply(ClusterEntry::Leads { term: 4, node: NodeId(3) }).expect("a later term");
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[3, 4]));
