@@ -15,6 +15,8 @@ use crate::jobs::{MountSelector, moving, table};
 use crate::node::status::read_cluster;
 
 const POLL: Duration = Duration::from_millis(500);
+/// The leader polls each node twice a second, so it notices a stop within this time.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(1500);
 const RECONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Subcommand)]
@@ -152,10 +154,20 @@ impl Target {
     }
 }
 
+/// Reads the status a second time if it shows no risk, because another machine may have just stopped.
+fn confirmed_status(mount: &Path, machine: &str) -> Outcome<Value> {
+    let first = status(mount)?;
+    if !stop::risks(&first, machine).is_empty() {
+        return Ok(first);
+    }
+    sleep(CONFIRMATION_DELAY);
+    status(mount)
+}
+
 fn check(target: &Target, waits: bool, timeout: Option<Duration>) -> Outcome {
     let (start, (mount, machine), mut reported) = (Instant::now(), target.find()?, String::new());
     loop {
-        let why = match status(&mount) {
+        let why = match confirmed_status(&mount, &machine) {
             Ok(status) => {
                 Vec::from_iter(stop::risks(&status, &machine).iter().map(ToString::to_string)).join("; ")
             }

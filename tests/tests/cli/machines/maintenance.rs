@@ -36,6 +36,16 @@ fn machines_stop_in_turn_and_never_together() {
 }
 
 #[test]
+fn check_notices_a_machine_that_has_just_stopped() {
+    let (machines, _switch) = cluster(4);
+    let [_, second, _, fourth] = &machines[..] else { unreachable!() };
+    second.kos(&["maintenance", "check", "--wait", "--timeout", "2m"]);
+    fourth.kos(&["down"]);
+    let (code, why) = second.try_kos(&["maintenance", "check"]);
+    assert!(code == Some(4) && why.contains("while node-4 is away"), "{code:?}: {why}");
+}
+
+#[test]
 fn machines_that_run_no_jobs_reboot_in_turn() {
     let (machines, _switch) = cluster(3);
     let [first, second, _] = &machines[..] else { unreachable!() };
