@@ -144,6 +144,14 @@ fn warn_of_replaced_drain(before: &Value, machine: &str) {
     }
 }
 
+fn warn_of_older_nodes(status: &Value, machine: &str) {
+    for node in stop::older_nodes(status, machine) {
+        print_error(format_args!(
+            "warning: {node} runs an older release, which may not report a failed disk; check its disks first"
+        ));
+    }
+}
+
 impl Target {
     /// Returns the mount point, and the name of the machine.
     fn find(&self) -> Outcome<(std::path::PathBuf, String)> {
@@ -169,7 +177,11 @@ fn check(target: &Target, waits: bool, timeout: Option<Duration>) -> Outcome {
     loop {
         let why = match confirmed_status(&mount, &machine) {
             Ok(status) => {
-                Vec::from_iter(stop::risks(&status, &machine).iter().map(ToString::to_string)).join("; ")
+                let risks = stop::risks(&status, &machine);
+                if risks.is_empty() {
+                    warn_of_older_nodes(&status, &machine);
+                }
+                Vec::from_iter(risks.iter().map(ToString::to_string)).join("; ")
             }
             // The status is unavailable for a moment while the leadership moves.
             Err(failure) if waits && failure.exit != Exit::NotRunning => failure.message,

@@ -112,6 +112,12 @@ pub fn risks(status: &Value, machine: &str) -> Vec<StopRisk> {
     risks
 }
 
+/// Returns the other nodes that run an older release. Release 0.3.0 can overlook a failed disk.
+#[must_use]
+pub fn older_nodes(status: &Value, machine: &str) -> Vec<String> {
+    list(&status["upgrade"], "older").map(|id| format!("node-{id}")).filter(|name| name != machine).collect()
+}
+
 fn storage_risks(status: &Value, node: &Value) -> Vec<StopRisk> {
     let (own, others): (Vec<_>, Vec<_>) =
         list(status, "nodes").partition(|other| other["host"] == node["host"]);
@@ -219,6 +225,14 @@ mod tests {
         assert_eq!(risks(&status, "node-1"), [StopRisk::Leads]);
         status["maintenance"] = (1..=3).map(window).collect();
         assert_eq!(risks(&status, "node-1"), []);
+    }
+
+    #[test]
+    fn older_nodes_are_those_on_which_the_stopped_machine_relies() {
+        let mut status = cluster(3);
+        assert!(older_nodes(&status, "node-2").is_empty());
+        status["upgrade"] = json!({ "older": [2, 3] });
+        assert_eq!(older_nodes(&status, "node-2"), ["node-3"]);
     }
 
     #[test]
