@@ -41,6 +41,7 @@ pub(crate) enum Maintenance {
     /// Say whether a machine may be stopped now
     ///
     /// A machine may be stopped if it runs no tasks, and the other machines can serve all files without it.
+    /// The check ignores files that have no parity, such as those of class scratch.
     #[command(
         after_help = "Exit codes: 0 it may be stopped, 1 failure, 2 usage error, 3 not running, 4 not now."
     )]
