@@ -56,12 +56,13 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         let why = "a TOKEN is missing; to get one, run `kos init` on a machine of the cluster";
         Args::command().error(ErrorKind::MissingRequiredArgument, why).exit();
     };
-    if has_node {
-        unused_node::check(&data_dir)?;
-    }
     let (mount, stores_data) = (mount_dir(args.mount.as_deref())?, !args.only_mount && !args.only_jobs);
     let mut dirs = DataDir::all(&args.place)?;
     dirs.truncate(if stores_data { usize::MAX } else { 1 });
+    if has_node {
+        unused_node::check(&data_dir)?;
+        unused_node::check_disks(&data_dir, &dirs)?;
+    }
     create_dirs(&mut dirs, &data_dir, &mount)?;
     let cannot_join = |error| Failure::new(format!("cannot join {host}: {error}"));
     let request = |dir: &Path| join(&host, token, dir, stores_data).map_err(cannot_join);

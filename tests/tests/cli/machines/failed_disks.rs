@@ -295,6 +295,23 @@ fn former_first_directory_is_recorded_so_that_no_release_starts_empty_there() {
 }
 
 #[test]
+fn join_refuses_the_paths_of_disks_that_an_unused_node_has_drained() {
+    let machine = Machine::boot();
+    [FIRST, "/two", "/three"].iter().for_each(|dir| machine.attach_ext4(dir));
+    machine.kos(&["up", "--state", FIRST, "--state", SECOND, "--state", "/three/kosfs", "--tier-ram", "64M"]);
+    let refuses = |stale: &str| {
+        let (code, why) =
+            machine.try_kos(&["join", "127.0.0.1", &"0".repeat(64), "--state", FIRST, "--state", stale]);
+        assert!(code == Some(1) && why.contains("kos down --wipe --state"), "{code:?}: {why}");
+    };
+    machine.kos(&["disk", "drain", "/three/kosfs"]);
+    refuses("/three/kosfs");
+    drain_first_disk(&machine);
+    refuses(SECOND);
+    assert_eq!(machine.expect(&["ls", FIRST]), "");
+}
+
+#[test]
 fn node_does_not_return_to_the_mount_point_of_its_missing_disk() {
     let (data, machine) = (Rng::new(8).bytes(LEN), Machine::boot());
     ["/one", "/two"].iter().for_each(|dir| machine.attach_ext4(dir));

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use kos_types::atomic_file;
 
-use crate::cli::{DataDirArgs, Failure, Outcome};
+use crate::cli::{DataDirArgs, Failure, Outcome, shell_quote};
 use crate::node::data_dir::DataDir;
 use crate::node::{down, encryption, nodes};
 use crate::process::launch::run_offline;
@@ -28,6 +28,23 @@ pub(super) fn check(node: &DataDir) -> Outcome<()> {
             why.message
         ))
     })
+}
+
+/// Fails if the node's disks no longer match `dirs`. Only the node remembers a drained disk or a moved first data
+/// directory, so a new node would use the stale paths.
+pub(super) fn check_disks(node: &DataDir, dirs: &[DataDir]) -> Outcome<()> {
+    let disks = node.disks()?;
+    let is_drained = |dir: &DataDir| {
+        disks.as_ref().and_then(|disks| disks.find(&dir.path)).is_some_and(|disk| !disk.is_active())
+    };
+    let moved = dirs.first().filter(|first| first.path != node.path);
+    let Some(stale) = dirs.iter().find(|dir| is_drained(dir)).or(moved) else { return Ok(()) };
+    Err(Failure::new(format!(
+        "this machine has a standalone node that has drained {} or moved its first data directory; delete the node with \
+         `kos down --wipe --state {}`, and list only the disks to use before you join",
+        stale.path.display(),
+        shell_quote(node.path.as_os_str())
+    )))
 }
 
 /// Gets credentials through `request`, and only then wipes the node and stores them in its directory.
