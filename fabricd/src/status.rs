@@ -169,10 +169,22 @@ pub struct NodeStatus {
     /// The state of the node's metadata replica: `in sync` or `behind`. Absent if it has no replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<&'static str>,
+    /// True while the node's replica must not vote, after the loss of its first data directory. Otherwise absent.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub learner: bool,
     /// Since when and why the node is down. Absent while it is up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub away: Option<NodeOutage>,
     /// The transport that each machine last used to reach the node, by address. Absent unless the node has RDMA enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transports: Option<BTreeMap<String, String>>,
+}
+
+/// A node's answer to [`kos_rpc::MachinePart::Replica`].
+#[derive(Debug, Clone, Copy, Default, Serialize, serde::Deserialize)]
+pub(crate) struct ReplicaCondition {
+    /// Whether the disk is so full that the node would refuse new files if it led.
+    pub(crate) lacks_space: bool,
+    /// Whether the node has lost its Raft state and must not vote yet.
+    pub(crate) is_learner: bool,
 }

@@ -70,6 +70,10 @@ impl Learner {
         Ok(Arc::new(Self { dir: dir.to_owned(), step: Mutex::new(step) }))
     }
 
+    pub(crate) fn is_done(&self) -> bool {
+        *lock(&self.step) == Step::Done
+    }
+
     /// Decides whether Raft may handle `message`, and ends the second step if the message proves that the log is
     /// complete.
     pub(crate) fn admit(&self, log: &RaftLog, message: &RaftMessage) -> Result<()> {

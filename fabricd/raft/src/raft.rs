@@ -255,6 +255,12 @@ impl Raft {
         Ok(())
     }
 
+    /// Whether this machine has lost its Raft state and must not vote yet.
+    #[must_use]
+    pub fn is_learner(&self) -> bool {
+        !self.learner.is_done()
+    }
+
     /// Starts the next step towards the desired Raft membership. Call this repeatedly on the leader. It also
     /// completes a change that a previous leader left unfinished.
     ///

@@ -249,6 +249,12 @@ impl Replica {
         self.0.raft().voters()
     }
 
+    /// Whether this machine has lost its Raft state and must not vote yet.
+    #[must_use]
+    pub fn is_learner(&self) -> bool {
+        self.0.raft().is_learner()
+    }
+
     /// Proposes a change to the cluster state, and waits until it is committed.
     ///
     /// # Errors

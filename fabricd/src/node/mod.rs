@@ -89,6 +89,8 @@ pub struct StorageNodeInfo {
     pub transports: Option<BTreeMap<String, String>>,
     /// Whether the node responds, but its disk is stalled.
     pub is_stalled: bool,
+    /// Whether the node has lost its Raft state and must not vote yet.
+    pub is_learner: bool,
     /// Whether the node is set to drain, so that its data moves to other nodes.
     pub is_drained: bool,
     /// Whether the drain is complete, so that the node can be removed.
@@ -287,6 +289,7 @@ impl MetadataServer {
             outage: node.outage(),
             transports: node.transports(),
             is_stalled: node.is_reachable() && node.is_disk_stalled(),
+            is_learner: node.replica_condition().is_learner,
             is_drained: node.is_drained(),
             is_removable: self.is_removable(node),
             is_out: node.is_written_off(),

@@ -287,10 +287,11 @@ impl ShardStore for ShardNodeState {
             MachinePart::Crashes => serde_json::json!(kos_types::crash_guard::recent()).to_string(),
             MachinePart::Transports => serde_json::json!(kos_rpc::peer_transports()).to_string(),
             MachinePart::Panics => crate::maintenance::panics::describe(),
-            MachinePart::MetadataShortage => crate::local::reserve::check_growth(&self.state)
-                .err()
-                .map(|e| e.to_string())
-                .unwrap_or_default(),
+            MachinePart::Replica => serde_json::json!(crate::status::ReplicaCondition {
+                lacks_space: crate::local::reserve::check_growth(&self.state).is_err(),
+                is_learner: self.replica_and_peers().is_ok_and(|(replica, _)| replica.is_learner()),
+            })
+            .to_string(),
             MachinePart::Cpu => machine::cpu(),
             MachinePart::Memory => machine::memory(tiers.ram_usage(), Vec::new()),
             MachinePart::Disks => machine::disks(tiers.shard_dirs()),

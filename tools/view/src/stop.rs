@@ -127,8 +127,11 @@ fn storage_risks(status: &Value, node: &Value) -> Vec<StopRisk> {
     }
     let replicas = |nodes: &[&Value]| nodes.iter().filter(|node| node["copy"].is_string()).count();
     let all_replicas = replicas(&own) + replicas(&up) + replicas(&away);
+    let voters = |nodes: &[&Value]| {
+        nodes.iter().filter(|node| node["copy"].is_string() && node["learner"] != true).count()
+    };
     let keeps_quorum =
-        |stopped: usize| all_replicas < VOTERS_MIN || 2 * (replicas(&up) - stopped) > all_replicas;
+        |stopped: usize| all_replicas < VOTERS_MIN || 2 * (voters(&up) - stopped) > all_replicas;
     let mut risks = Vec::new();
     if own.iter().any(|node| node["spare"] == false) {
         risks.push(StopRisk::Unreadable(away.iter().copied().map(node_name).collect()));
@@ -155,7 +158,7 @@ fn storage_risks(status: &Value, node: &Value) -> Vec<StopRisk> {
     let planned: Vec<_> =
         earlier.filter_map(|window| up.iter().copied().find(|other| is_in(window, other))).collect();
     let has_margin =
-        status["nodes_may_fail"].as_u64() > Some(planned.len() as u64) && keeps_quorum(replicas(&planned));
+        status["nodes_may_fail"].as_u64() > Some(planned.len() as u64) && keeps_quorum(voters(&planned));
     risks.extend(planned.first().filter(|_| !has_margin).map(|first| StopRisk::Behind(node_name(first))));
     risks
 }
@@ -233,6 +236,13 @@ mod tests {
         assert!(older_nodes(&status, "node-2").is_empty());
         status["upgrade"] = json!({ "older": [2, 3] });
         assert_eq!(older_nodes(&status, "node-2"), ["node-3"]);
+    }
+
+    #[test]
+    fn learner_does_not_count_towards_the_quorum() {
+        let mut status = cluster(3);
+        status["nodes"][1]["learner"] = true.into();
+        assert_eq!(["node-2", "node-3"].map(|name| risks(&status, name)), [vec![], vec![StopRisk::Quorum]]);
     }
 
     #[test]

@@ -279,8 +279,8 @@ pub enum MachinePart {
     Transports,
     /// The names of the background threads that have recently panicked. Release 0.3.0 rejects this part.
     Panics,
-    /// Why the node's metadata replica lacks space, or nothing if it has enough. Release 0.3.0 rejects this part.
-    MetadataShortage,
+    /// What keeps the node's metadata replica from leading or voting, as JSON. Release 0.3.0 rejects this part.
+    Replica,
 }
 
 /// A storage node's response to a successful request.

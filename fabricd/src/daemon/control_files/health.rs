@@ -24,6 +24,13 @@ pub(super) fn format_node_ids(nodes: impl Iterator<Item = NodeId>) -> Option<Str
 }
 
 impl DaemonView {
+    /// Lists the nodes that hold a metadata replica but must not vote yet, if there are any.
+    pub(super) fn learners(&self) -> Option<String> {
+        let cluster = self.cluster_state()?;
+        let learners = self.node.storage_nodes().into_iter().filter(|node| node.is_learner);
+        format_node_ids(learners.map(|node| node.id).filter(|id| cluster.copies.contains(id)))
+    }
+
     fn full_metadata_disk_remark(&self) -> Option<String> {
         self.node.lacks_metadata_space().then(|| {
             let machine = self.leader_id.map(|id| format!(" of node {}", id.0)).unwrap_or_default();
@@ -139,6 +146,11 @@ impl DaemonView {
         why.extend(self.stalled_disks_remark());
         why.extend(self.failed_disks_remarks());
         why.extend(self.leader_handle.as_ref().and_then(|leader| leader.redundancy_problem()));
+        why.extend(
+            self.learners().map(|which| {
+                format!("node {which} has lost its first data directory, and does not vote yet")
+            }),
+        );
         why.extend(self.node.protection_problem());
         why.extend(self.node.lone_member_problem());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));

@@ -102,6 +102,7 @@ impl DaemonView {
             bytes_free: (other.status.bytes_total > 0).then_some(other.status.bytes_free),
             spare: is_spare(other),
             copy: cluster_state.as_ref().and_then(|cluster_state| replica_state(cluster_state, other.id)),
+            learner: other.is_learner,
             away: other.outage.clone(),
             transports: other.transports.clone(),
         };
@@ -118,6 +119,7 @@ impl DaemonView {
             bytes_free: None,
             spare: false,
             copy: None,
+            learner: false,
             away: None,
             transports: None,
         };
@@ -138,7 +140,7 @@ impl DaemonView {
             leader_may_fail: self
                 .leader_handle
                 .as_ref()
-                .map(|lead| may_fail > Some(0) && lead.can_fail_over()),
+                .map(|lead| may_fail > Some(0) && lead.can_fail_over() && self.learners().is_none()),
             upgrade: self.upgrade_status(),
             disks: if self.leader_id.is_some() { Vec::new() } else { self.node.disks() },
             workers: self.node.worker_status(&self.workers),

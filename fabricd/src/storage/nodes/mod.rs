@@ -143,7 +143,11 @@ impl RemoteNodes {
 
     /// Returns the nodes that would refuse new files if they led.
     pub(crate) fn lacking_metadata_space(&self) -> Vec<NodeId> {
-        self.all().iter().filter(|node| node.lacks_metadata_space()).map(|node| node.client.node()).collect()
+        self.all()
+            .iter()
+            .filter(|node| node.replica_condition().lacks_space)
+            .map(|node| node.client.node())
+            .collect()
     }
 
     /// Gives up on the given nodes immediately, instead of waiting for them to come back. The caller must

@@ -15,7 +15,7 @@ use kos_rpc::{
 use kos_types::{Error, Kind, NodeId, Result, StripeId, crash_guard, lock};
 
 use super::state::{Liveness, NodeHealth, NodeHealthEvent};
-use crate::status::NodeOutage;
+use crate::status::{NodeOutage, ReplicaCondition};
 use crate::storage::rebuild_delay::RebuildHold;
 
 /// A node counts as stalled once one of its shard writes has been running for this long. A stalled node gets
@@ -82,8 +82,8 @@ pub(crate) struct RemoteNode {
     status: Mutex<ShardStatus>,
     /// The data directories that accept no shards, as the node last described them.
     failed_disks: Mutex<BTreeSet<String>>,
-    /// Whether the disk of the node's metadata replica is nearly full. `None` if the node's release does not say.
-    lacks_metadata_space: Mutex<Option<bool>>,
+    /// The condition of the node's metadata replica, or `None` if the node's release does not report it.
+    replica: Mutex<Option<ReplicaCondition>>,
     /// The number of the node's data directories, as of its last start or change of disks.
     disk_count: AtomicUsize,
     /// The node's counters at the last call of `poll_traffic`.
@@ -134,7 +134,7 @@ impl RemoteNode {
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             failed_disks: Mutex::default(),
-            lacks_metadata_space: Mutex::new(Some(false)),
+            replica: Mutex::default(),
             disk_count: AtomicUsize::new(0),
             traffic: Mutex::default(),
             host: Mutex::default(),
@@ -387,8 +387,8 @@ impl RemoteNode {
                 if !is_known || !self.has_told_rack.load(Ordering::Relaxed) {
                     self.poll_rack();
                 }
-                if !is_known || lock(&self.lacks_metadata_space).is_some() {
-                    self.poll_metadata_space(limit);
+                if !is_known || lock(&self.replica).is_some() {
+                    self.poll_replica(limit);
                 }
                 if is_known {
                     return NodeHealthEvent::None;
@@ -422,20 +422,21 @@ impl RemoteNode {
         }
     }
 
-    fn poll_metadata_space(&self, limit: Duration) {
-        let answer = self.client.describe(MachinePart::MetadataShortage, limit);
-        let mut known = lock(&self.lacks_metadata_space);
+    fn poll_replica(&self, limit: Duration) {
+        let answer = self.client.describe(MachinePart::Replica, limit);
+        let mut known = lock(&self.replica);
         *known = match answer {
-            Ok(shortage) => Some(!shortage.is_empty()),
             // The next poll asks again.
-            Err(e) if e.kind() == Kind::TimedOut => known.or(Some(false)),
+            Err(e) if e.kind() == Kind::TimedOut => Some(known.unwrap_or_default()),
             // Older releases reject the query.
-            Err(_) => None,
+            answer => answer.ok().and_then(|text| serde_json::from_str(&text).ok()),
         };
     }
 
-    pub(super) fn lacks_metadata_space(&self) -> bool {
-        self.is_reachable() && *lock(&self.lacks_metadata_space) == Some(true)
+    /// Returns what a reachable node has last reported about its metadata replica.
+    pub(crate) fn replica_condition(&self) -> ReplicaCondition {
+        let reported = *lock(&self.replica);
+        reported.filter(|_| self.is_reachable()).unwrap_or_default()
     }
 
     /// Asks the node which of its disks have failed, unless the last answer still holds.

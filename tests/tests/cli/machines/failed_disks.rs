@@ -246,6 +246,21 @@ fn first_disk_of_a_member_can_be_drained() {
 }
 
 #[test]
+fn status_shows_that_a_replica_does_not_vote_after_its_first_disk_has_failed() {
+    let (machines, _switch) = cluster_with_data(4, b"data");
+    let [owner, witness, _, absent] = &machines[..] else { unreachable!() };
+    // The learner waits a while for the answer of a member that is down.
+    absent.shut_down();
+    owner.break_disk(FIRST);
+    let note = "node 1 has lost its first data directory, and does not vote yet";
+    wait_for("the learner", || witness.try_kos(&["status"]).1.contains(note));
+    wait_for("its vote", || {
+        let (_, status) = witness.try_kos(&["status"]);
+        status.contains("node 4") && !status.contains(note)
+    });
+}
+
+#[test]
 fn node_says_that_another_mount_keeps_it_on_a_draining_first_disk() {
     let (machines, _switch) = cluster_with_data(3, b"data");
     let machine = &machines[0];
