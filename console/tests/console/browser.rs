@@ -126,7 +126,7 @@ fn pages_fit_all_screens_and_report_failures() {
 
     node.kos("root", &["up"]);
     // A full disk can refuse new files before it refuses more data.
-    node.sh("root", "touch kos/mem/filler");
+    node.sh("root", "touch mem/filler");
     // Fill the disk completely. The nodes then release their ballast, so files must take the rest of the space.
     run(Command::new("sh").args(["-c", "cat /dev/zero > state/filler"]).current_dir(node.dir.path()));
     // On a busy host, the nodes release their space one after another, so the pool must stay full for a while.
