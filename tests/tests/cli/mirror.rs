@@ -236,3 +236,15 @@ fn mirror_that_has_never_connected_reports_its_lag() {
         until grep -q '^kos_mirror_lag_seconds{mirror=.west.} [1-9]' ../sys/metrics; do sleep 0.2; done";
     sh(&east, script, 0);
 }
+
+#[test]
+fn mirror_says_why_the_copy_refuses_an_owner() {
+    let (east, west) = (started(), started());
+    sh(&east, "touch first second; chown 4321 first second", 0);
+    sh(&west, "kos quota --user 4321 --inodes 1", 0);
+    let output = mirror(&east, &west, WHOLE, 1);
+    assert!(output.contains("cannot set the attributes of second") && output.contains("quota"), "{output}");
+    sh(&west, "kos quota --user 4321 --remove", 0);
+    mirror(&east, &west, WHOLE, 0);
+    assert_eq!(sh(&west, "stat -c %u copy/second", 0), "4321\n");
+}

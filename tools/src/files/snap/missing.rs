@@ -21,7 +21,7 @@ const LIST_PREFIX: &str = "missing-";
 /// A transfer fails if its list would grow beyond this size.
 pub(super) const BYTES_MAX: usize = 16 << 20;
 /// The number of paths that a message names.
-const NAMED_MAX: usize = 20;
+pub(super) const NAMED_MAX: usize = 20;
 
 /// The paths that a copy lacks. In the encoding, each path follows the letter `a` or `c` and ends with a zero byte.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::destination::{self, RecoveryPoints, TransferState, mark, set_mark};
 use super::missing::{self, MissingPaths};
 use super::stream::{FrameReader, Lack, Snapshot, StreamHeader, StreamOp, StreamPosition};
 use super::{Receive, age, bucket, bytes, standby};
-use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::files::beneath::by_descriptor;
 use crate::files::snapshot_paths::VersionedPath;
 use std::ffi::OsStr;
@@ -304,7 +304,14 @@ impl SnapshotReceiver {
             {
                 return Ok(());
             }
-            (_, Err(error)) => lack_after(op, &error).ok_or(error)?,
+            (_, Err(error)) => {
+                let Some(lack) = lack_after(op, &error) else { return Err(error) };
+                if lack == Lack::Attributes && self.missing.paths.len() < missing::NAMED_MAX {
+                    let path = shell_quote(OsStr::from_bytes(&self.current_path));
+                    print_error(format_args!("cannot set the attributes of {path}: {error}"));
+                }
+                lack
+            }
         };
         // These paths belong to the old snapshot. If the new one needs the entry, a later operation fails.
         if matches!(op, StreamOp::Hold(..) | StreamOp::Remove(_)) {
@@ -325,7 +332,7 @@ impl SnapshotReceiver {
             matches!(error.kind(), AlreadyExists | DirectoryNotEmpty | IsADirectory | NotADirectory);
         let Some(path) = op.path().filter(|_| is_in_the_way) else { return Err(error) };
         let Some(moved) = self.target.set_aside(path)? else { return Err(error) };
-        let path = crate::cli::shell_quote(OsStr::from_bytes(path));
+        let path = shell_quote(OsStr::from_bytes(path));
         print_error(format_args!(
             "{path} held files that were not received; it was moved to {moved} in the copy"
         ));
