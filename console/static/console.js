@@ -27,37 +27,35 @@ restore();
 
 // Who marks text or types keeps what he sees.
 const isBusy = () => getSelection().type === "Range" || document.activeElement?.matches("input");
-const isRefresh = ({ detail }) => detail.requestConfig.elt.id === "again";
+const isRefresh = ctx => ctx.sourceElement.id === "again";
 
-on("htmx:beforeRequest", event => {
-  if (isRefresh(event) && (document.hidden || isBusy())) event.preventDefault();
+on("htmx:before:request", event => {
+  if (isRefresh(event.detail.ctx) && (document.hidden || isBusy())) event.preventDefault();
 });
-on("htmx:beforeSwap", event => {
-  const { detail } = event;
-  if (isRefresh(event)) {
+on("htmx:before:swap", event => {
+  const { ctx, tasks } = event.detail;
+  const { status } = ctx.response;
+  if (isRefresh(ctx)) {
     // The job is gone, or the login has ended.
-    if ([401, 403, 404].includes(detail.xhr.status)) location.reload();
-    // Else what was known stays, and says its age.
-    if (detail.isError) return;
+    if ([401, 403, 404].includes(status)) location.reload();
+    // After an error, the page keeps its content and shows its age.
+    if (status >= 400) return event.preventDefault();
     seen = Date.now();
-    detail.shouldSwap = detail.serverResponse !== last && !isBusy();
-    if (!detail.shouldSwap) return;
-  } else {
-    // A refusal of a button is a page that says why.
-    detail.shouldSwap = true;
+    if (ctx.text === last || isBusy()) return event.preventDefault();
+  } else if (status >= 400) {
+    // The refusal is shown as a page, but the button's address accepts only POST and must stay out of the history.
+    ctx.push = false;
   }
-  last = detail.serverResponse;
+  // htmx runs the scripts in a response and has no setting to prevent that.
+  for (const { fragment } of tasks) for (const script of fragment.querySelectorAll("script")) script.remove();
+  last = ctx.text;
   before = {
     focus: stops().includes(document.activeElement) ? nameOf(document.activeElement) : undefined,
     scrolled: new Map(all("pre.end").filter(pre => !atEnd(pre)).map(pre => [pre.id, pre.scrollTop])),
     left: all(".wide").map(table => table.scrollLeft),
   };
 });
-on("htmx:afterSwap", restore);
-// The address of a button is no page to come back to.
-on("htmx:beforeOnLoad", ({ detail }) => {
-  if (detail.xhr.status >= 400) detail.boosted = false;
-});
+on("htmx:after:swap", restore);
 
 setInterval(() => {
   const late = find("#late");

@@ -35,7 +35,7 @@ const FILES: [(&str, &str, &str); 9] = [
     embedded!("console.js", SCRIPT),
     embedded!("charts.js", SCRIPT),
     embedded!("icon.svg", "image/svg+xml"),
-    embedded!("vendor/htmx-2.0.11.min.js", SCRIPT),
+    embedded!("vendor/htmx-4.0.2.min.js", SCRIPT),
     embedded!("vendor/htmx.LICENSE", TEXT),
     embedded!("vendor/uplot-1.6.32.min.js", SCRIPT),
     embedded!("vendor/uplot-1.6.32.min.css", STYLE),
