@@ -82,7 +82,7 @@ deps:
 	@tools/deps.sh $(DEPS)
 
 toolchain:
-	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup toolchain install 1.95)" >&2; exit 1; }
+	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.100 (rustup toolchain install 1.100)" >&2; exit 1; }
 
 # Before anything that cargo builds: nothing links without it.
 rocksdb: deps toolchain

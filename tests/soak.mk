@@ -129,7 +129,7 @@ soak-smartd:
 
 soak-debian-kernel: test-programs
 	@$(STEP) debian-page-cache $(MACHINES) $(GUEST) env KOS_RUNS=10 \
-		"$$(ls -t $$(find "$(BIN)/deps" -name 'socket-*' -executable -size +0) | head -n 1)" --test-threads 1 page_cache:: --skip old_kernel
+		"$$(ls -t $$(find "$(BIN)/build/kos-tests" -name 'socket-*' -type f -executable -size +0) | head -n 1)" --test-threads 1 page_cache:: --skip old_kernel
 
 soak-tools:
 	@$(STEP) slurm $(MACHINES) tests/slurm/compare.py

@@ -10,18 +10,9 @@ export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc-11
 export CC_aarch64_unknown_linux_gnu=aarch64-linux-gnu-gcc-11 CXX_aarch64_unknown_linux_gnu=aarch64-linux-gnu-g++-11
 export BINDGEN_EXTRA_CLANG_ARGS=-I/usr/aarch64-linux-gnu/include
 
-# `rustup target add aarch64-unknown-linux-gnu` provides the standard library. Without it, Debian's compiler is used.
 if [ ! -d "$(rustc --print target-libdir --target "$CARGO_BUILD_TARGET")" ]; then
-    root=$CARGO_TARGET_DIR/rust
-    export RUSTC=$root/rustc
-    if [ ! -x "$RUSTC" ]; then
-        tools/debian-unpack.sh arm64 "$root" all libstd-rust-web-dev
-        tools/debian-unpack.sh amd64 "$root" all rustc-web
-        mkdir -p "$root/private"
-        ln -sf "$root"/usr/lib/x86_64-linux-gnu/lib{rustc_driver,LLVM}* "$root/private"
-        printf '#!/bin/bash\nLD_LIBRARY_PATH=%q exec %q --sysroot %q "$@"\n' "$root"/{private,usr/bin/rustc,usr} >"$RUSTC"
-        chmod +x "$RUSTC"
-    fi
+    echo "cross-arm64.sh: Rust's standard library for ARM64 is missing: run rustup target add $CARGO_BUILD_TARGET" >&2
+    exit 1
 fi
 
 export ROCKSDB_LIB_DIR=$CARGO_TARGET_DIR/rocksdb ROCKSDB_STATIC=1

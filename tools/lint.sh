@@ -28,7 +28,7 @@ clippy-driver "${words[@]}"
 
 # Cargo checks a crate again if an output is missing, so leave an empty file in its place. Programs get none, because
 # cargo would copy it over the real program.
-[[ " $* " =~ \ --out-dir\ ([^=]*/deps)\  ]] || exit 0
+[[ " $* " =~ \ --out-dir\ ([^=]*/out)\  ]] || exit 0
 directory=${BASH_REMATCH[1]}
 [[ " $* " =~ \ extra-filename=([^ ]*) ]] || exit 0
 case " $* " in

@@ -35,7 +35,7 @@ def digest(path: Path) -> str:
 
 def last_build(target: Path) -> int:
     """Returns the time at which Cargo last started to compile a crate, in any profile or for the fuzzer."""
-    patterns = (f"{profile}/.fingerprint/*/invoked.timestamp" for profile in ("*", "fuzz/*/*"))
+    patterns = (f"{profile}/build/*/*/fingerprint/invoked.timestamp" for profile in ("*", "fuzz/*/*"))
     return max((path.stat().st_mtime_ns for pattern in patterns for path in target.glob(pattern)), default=0)
 
 

@@ -19,8 +19,8 @@ jobs:
       - uses: actions/checkout@v5
       - name: Install Rust
         run: |
-          rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt
+          rustup default 1.100
       - name: Allow unprivileged user namespaces, as Debian does
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - uses: actions/cache@v5
@@ -40,8 +40,8 @@ jobs:
       - uses: actions/checkout@v5
       - name: Check the dependencies against the RustSec advisories
         run: |
-          rustup toolchain install 1.95 --profile minimal
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal
+          rustup default 1.100
           CARGO_TARGET_DIR="$HOME/.cache/kosfs/target" tools/deny.sh advisories
 
   dist:
@@ -49,7 +49,7 @@ jobs:
     needs: test
     runs-on: ubuntu-24.04
     # Programs that are linked on a newer distribution would need a newer glibc.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5

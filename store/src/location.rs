@@ -22,8 +22,8 @@ impl Location {
     #[must_use]
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        for (out, field) in bytes.chunks_exact_mut(8).zip([self.segment, self.offset, self.len]) {
-            out.copy_from_slice(&field.to_le_bytes());
+        for (out, field) in bytes.as_chunks_mut().0.iter_mut().zip([self.segment, self.offset, self.len]) {
+            *out = field.to_le_bytes();
         }
         bytes
     }

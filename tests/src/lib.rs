@@ -106,8 +106,9 @@ pub fn mark_data_dir(state: &Path) {
 #[must_use]
 pub fn binary(name: &str) -> PathBuf {
     let own = std::env::current_exe().expect("own path");
-    // Test executables are in `deps`, one level below the workspace binaries.
-    let found = own.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.exists());
+    // Cargo puts a test executable into `build/PACKAGE/HASH/out`, four levels below the workspace binaries.
+    let dirs = [1, 5].into_iter().filter_map(|level| own.ancestors().nth(level));
+    let found = dirs.map(|dir| dir.join(name)).find(|path| path.exists());
     found.unwrap_or_else(|| panic!("{name} is not beside {}: run `make build` first", own.display()))
 }
 

@@ -298,7 +298,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     let name = String::from_utf8_lossy(&job.name).into_owned();
     // Prefer to place the processes (ranks) of a distributed job on the same machine, if it has capacity.
     let is_colocated = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
-    let together = spec.with.iter().chain(Some(&name).filter(|_| is_colocated)).cloned().collect();
+    let together = spec.with.iter().chain(is_colocated.then_some(&name)).cloned().collect();
     let requested = spec.kubernetes.as_ref();
     SchedRequest {
         job: job.id,

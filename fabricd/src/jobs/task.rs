@@ -124,7 +124,7 @@ pub(super) fn build_task(
         stdout: dir.join("stdout"),
         stderr: dir.join("stderr"),
         home: dir,
-        user_home: Some(user_home).filter(|_| is_made && is_program),
+        user_home: (is_made && is_program).then_some(user_home),
         umask: spec.umask,
         sandbox,
         site,

@@ -75,7 +75,7 @@ pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
         TsvTable::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
     // Only a standalone node knows some values, such as the bytes spilled to disk. In a cluster, leave those
     // cells empty, because the leader tracks only how much memory is in use.
-    let if_standalone = |bytes| Some(bytes).filter(|_| is_standalone);
+    let if_standalone = |bytes| is_standalone.then_some(bytes);
     let mut row = |name: &str, total: Option<u64>, used: Option<u64>, includes: &dyn Fn(Share) -> bool| {
         let sum = |of: fn(&ShareBytes) -> u64| -> u64 {
             stored.iter().filter(|(share, _)| includes(**share)).map(|(_, bytes)| of(bytes)).sum()

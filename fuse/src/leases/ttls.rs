@@ -430,7 +430,7 @@ impl TtlTracker {
                 continue;
             };
             let is_under_way = known.has_reply_in_flight();
-            let ino = Some(known.ino).filter(|_| !known.is_ambiguous && (is_under_way || !are_many));
+            let ino = (!known.is_ambiguous && (is_under_way || !are_many)).then_some(known.ino);
             unleased.push(UnleasedName {
                 name: key.1,
                 ino,

@@ -180,7 +180,6 @@ impl Mounted {
 
     /// Returns a function that flushes all files, like [`Self::flush_all`]. The function takes a user ID, and
     /// reports errors only for that user's files.
-    #[must_use]
     pub fn flusher(&self) -> Box<dyn Fn(u32) -> Result<()> + Send> {
         let flush = Arc::clone(&self.flush);
         Box::new(move |uid| flush(Some(uid)))

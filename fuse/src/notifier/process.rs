@@ -30,7 +30,6 @@ struct Connection {
 }
 
 /// The main function of the notifier. It has no log, so its exit code is an error number.
-#[must_use]
 pub fn run() -> ExitCode {
     ExitCode::from(u8::try_from(errno_of(serve())).unwrap_or(u8::MAX))
 }

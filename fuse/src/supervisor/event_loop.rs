@@ -42,7 +42,6 @@ const NAME: &str = "fabricd";
 ///
 /// `upgrade` returns the path of a text file. If that file exists at a SIGHUP, it names the binary for the new
 /// daemon.
-#[must_use]
 pub fn supervise(program: &Path, args: &[OsString], upgrade: UpgradeFile) -> ExitCode {
     let args = args.to_vec();
     let command = move |program: &Path| {

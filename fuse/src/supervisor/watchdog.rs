@@ -125,7 +125,6 @@ pub fn spawn_watchdog(mut command: Command) -> io::Result<SupervisorLink> {
 
 /// The main function of the watchdog process. Standard input must be a socket that is connected to the mount
 /// process. Returns when the mount process exits.
-#[must_use]
 pub fn run_watchdog() -> ExitCode {
     // Lock the watchdog into RAM, so that it never has to wait for swap. If the process lacks the privilege
     // to lock memory, the watchdog runs anyway.

@@ -104,7 +104,7 @@ impl GpuMemoryListener {
         let (socket, users) = (self.socket.try_clone()?, ConnectionCounts::default());
         let accept = move || {
             // Number the clients from 1, because the thread that preloads files uses client ID 0.
-            for number in 1.. {
+            for number in 1..=u64::MAX {
                 match accept_with(&socket, SocketFlags::CLOEXEC) {
                     Ok(connection) => {
                         spawn_connection(connection, GpuClientId(number), (&service, &users, &loads))

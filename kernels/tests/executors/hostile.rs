@@ -24,7 +24,8 @@ fn intruder(fixture: &ExecutorFixture, tries: &[String]) -> Task {
 /// Returns the path of one of this crate's example programs, which Cargo builds together with the tests.
 pub(crate) fn example(name: &str) -> std::path::PathBuf {
     let own = std::env::current_exe().expect("own path");
-    let path = own.ancestors().nth(2).expect("a target directory").join("examples").join(name);
+    // Cargo puts a test executable into `build/PACKAGE/HASH/out`.
+    let path = own.ancestors().nth(5).expect("a target directory").join("examples").join(name);
     assert!(path.exists(), "{} is not built: run all tests of the package", path.display());
     path
 }

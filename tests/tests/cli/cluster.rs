@@ -532,7 +532,9 @@ fn shared_disk_is_counted_once_and_keeps_accepted_writes() {
     file.sync_all().expect("accepted writes have space");
     drop(file);
     let again = cluster.local_mount("second");
-    assert!(again.read("big").chunks_exact(1 << 20).take(taken).all(|found| found == block));
+    assert!(
+        again.read("big").as_chunks::<{ 1 << 20 }>().0.iter().take(taken).all(|found| found[..] == block[..])
+    );
     drop(again);
     cluster.0.kos(&["down", "--wipe"], 0);
     drop(disk);

@@ -214,13 +214,13 @@ fn incompressible(len: usize) -> Vec<u8> {
 
 /// Starts each page with its inverted offset, so that a reader detects zeros and misplaced data.
 fn stamp(data: &mut [u8], offset: u64) {
-    for (page, offset) in data.chunks_exact_mut(PAGE).zip((offset..).step_by(PAGE)) {
+    for (page, offset) in data.as_chunks_mut::<PAGE>().0.iter_mut().zip((offset..).step_by(PAGE)) {
         page[..8].copy_from_slice(&(!offset).to_le_bytes());
     }
 }
 
 fn verify(data: &[u8], offset: u64) -> io::Result<()> {
-    for (page, offset) in data.chunks_exact(PAGE).zip((offset..).step_by(PAGE)) {
+    for (page, offset) in data.as_chunks::<PAGE>().0.iter().zip((offset..).step_by(PAGE)) {
         if !page.starts_with(&(!offset).to_le_bytes()) {
             return Err(io::Error::other(format!("wrong data at offset {offset}")));
         }

@@ -287,8 +287,7 @@ impl<'a> FieldFormatter<'a> {
     /// Returns the CPU-seconds and the memory that a job has used: the current memory while it runs, and afterwards the
     /// peak. Returns `None` for steps and array tasks, which are not measured separately.
     pub(super) fn usage(&self, entry: &SlurmEntry) -> Option<(f64, u64)> {
-        let id =
-            Some(entry.job.status.count("id")).filter(|_| entry.task.is_none() && entry.step.is_none())?;
+        let id = (entry.task.is_none() && entry.step.is_none()).then(|| entry.job.status.count("id"))?;
         let of = |row: &StatusFields| Some((row.0.get("cpu_seconds")?.as_f64()?, row.count("memory_bytes")));
         if entry.state.is_ended() {
             return of(&StatusFields::parse(&self.tree.job(id).read("metrics").ok()?));

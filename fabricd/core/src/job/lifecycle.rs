@@ -245,7 +245,7 @@ pub(super) fn end<T: MetadataRead>(
         // When one rank (task) of a distributed job fails, the other ranks are stopped. Ignore their exit
         // statuses, so that the job reports the original failure.
         let is_ended_by_others = is_rank && job.cancel;
-        job.exit = job.exit.max(Some(exit).filter(|_| job.exit.is_none() || !is_ended_by_others));
+        job.exit = job.exit.max((job.exit.is_none() || !is_ended_by_others).then_some(exit));
         if job.reason.is_empty() {
             reason.clone_into(&mut job.reason);
         }

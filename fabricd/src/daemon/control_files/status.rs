@@ -125,7 +125,7 @@ impl DaemonView {
         };
         // In a cluster, omit the separate entry for this node, because the list of storage nodes already
         // includes it.
-        let own = Some(own).filter(|_| self.leader_id.is_none());
+        let own = self.leader_id.is_none().then_some(own);
         let nodes_up = usize::from(own.is_some()) + others.iter().filter(|other| other.is_reachable).count();
         let nodes = own.into_iter().chain(others.iter().map(other)).collect();
         let maintenance = self.maintenance_status();
@@ -190,6 +190,6 @@ impl DaemonView {
         let others = self.sessions.client_mounts().into_iter().map(|client| mount_status(client, "mounted"));
         // In a cluster, omit the entry for the daemon's own mount. Only a standalone daemon runs a mount
         // inside its process.
-        Some(own).filter(|_| self.leader_id.is_none()).into_iter().chain(others).collect()
+        self.leader_id.is_none().then_some(own).into_iter().chain(others).collect()
     }
 }

@@ -236,7 +236,7 @@ pub(super) struct Notifier(pub(super) Arc<Kernel>);
 impl KernelCache for Notifier {
     fn invalidate_pages(&self, file: Ino, span: Span, watch: Watch<'_>) -> io::Result<()> {
         let count_down = |left: u64| left.checked_sub(1);
-        if self.0.rejections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, count_down).is_ok() {
+        if self.0.rejections.try_update(Ordering::SeqCst, Ordering::SeqCst, count_down).is_ok() {
             return Err(io::Error::from_raw_os_error(libc::ENOMEM));
         }
         let pages = pages_of(span.start..span.end);

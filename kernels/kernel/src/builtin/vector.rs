@@ -67,9 +67,9 @@ pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -
         run: |values| {
             let (x, sum) = (values.read::<T>(0)?, values.write::<S>(1)?);
             let parts = in_parallel(x.chunks(chunk_len(x.len())), |x| {
-                let (mut lanes, rows) = ([S::default(); LANES], x.chunks_exact(LANES));
-                let rest = rows.remainder();
-                rows.for_each(|row| lanes.iter_mut().zip(row).for_each(|(lane, &x)| *lane += x.into()));
+                let (mut lanes, (rows, rest)) = ([S::default(); LANES], x.as_chunks::<LANES>());
+                rows.iter()
+                    .for_each(|row| lanes.iter_mut().zip(row).for_each(|(lane, &x)| *lane += x.into()));
                 lanes.iter_mut().zip(rest).for_each(|(lane, &x)| *lane += x.into());
                 lanes
             });

@@ -11,8 +11,8 @@ use super::{FakeMount, sample_values, stderr_of};
 /// Creates a directory to put in `LD_LIBRARY_PATH`. For each NVIDIA library in `names`, the directory
 /// contains a link of that name to the GPU simulator.
 pub(super) fn stand_in(mount: &FakeMount, names: &[&str]) -> PathBuf {
-    let test = std::env::current_exe().expect("own path");
-    let library = test.with_file_name("libkos_stand_in.so");
+    let library = Path::new(env!("CARGO_BIN_EXE_kos-kernel")).with_file_name("libkos_stand_in.so");
+    assert!(library.exists(), "{} is not built: run `make build` first", library.display());
     let dir = mount.path("no-gpu");
     std::fs::create_dir(&dir).expect("a directory");
     for name in names {

@@ -46,7 +46,7 @@ pub(super) struct LinkTarget {
 pub(super) fn create(path: &Path, xattr: &'static str, value: &str, remote: &Remote) -> Outcome<SyncSummary> {
     let is_new = !path.exists();
     if is_new {
-        locate(path.parent().filter(|parent| *parent != "").unwrap_or_else(|| Path::new(".")))?;
+        locate(path.parent().filter(|parent| !parent.is_empty()).unwrap_or_else(|| Path::new(".")))?;
         fs::create_dir(path).map_err(|error| Failure::io("create", path, &error))?;
     }
     let linked = LinkTarget::open(path, xattr)
