@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-versions=(ruff==0.17.8 mypy==2.5.0)
+versions=(ruff==0.17.9 mypy==2.5.0)
 venv=${CARGO_TARGET_DIR:?make sets it}/suites/linters
 
 # Prints every file that is not exempt. The files in tests/specs are job specifications that tests use as input.

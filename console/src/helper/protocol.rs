@@ -65,7 +65,7 @@ impl HelperClient {
         control.push(SendAncillaryMessage::ScmRights(&fds));
         sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
         drop(helper_end);
-        local_end.write_all(&postcard::to_stdvec(request).map_err(io::Error::other)?)?;
+        local_end.write_all(&postcard::to_vec(request).map_err(io::Error::other)?)?;
         local_end.shutdown(Shutdown::Write)?;
         let mut answer = Vec::new();
         local_end.read_to_end(&mut answer)?;
@@ -101,5 +101,5 @@ fn serve_request(mut stream: &UnixStream, answer: &impl Fn(HelperRequest) -> Htt
     let mut request = Vec::new();
     stream.take(REQUEST_BYTES_MAX).read_to_end(&mut request)?;
     let answer = answer(postcard::from_bytes(&request).map_err(io::Error::other)?);
-    stream.write_all(&postcard::to_stdvec(&answer).map_err(io::Error::other)?)
+    stream.write_all(&postcard::to_vec(&answer).map_err(io::Error::other)?)
 }

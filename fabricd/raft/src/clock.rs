@@ -10,8 +10,6 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant, OptionalSend, TokioRuntime};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::network::DISK_TIMEOUT;
-
 /// Returns the microseconds since boot, including time spent suspended.
 #[must_use]
 pub fn now() -> u64 {
@@ -27,6 +25,14 @@ pub(crate) struct BootInstant(pub(crate) Duration);
 impl Instant for BootInstant {
     fn now() -> Self {
         Self(Duration::from_micros(now()))
+    }
+
+    fn checked_add(&self, time: Duration) -> Option<Self> {
+        self.0.checked_add(time).map(Self)
+    }
+
+    fn checked_sub(&self, time: Duration) -> Option<Self> {
+        self.0.checked_sub(time).map(Self)
     }
 }
 
@@ -99,12 +105,8 @@ impl AsyncRuntime for BootClockRuntime {
         TokioRuntime::sleep(moment - BootInstant::now())
     }
 
-    /// Runs `future` with a timeout. A timeout shorter than `DISK_TIMEOUT` is raised to that value.
-    ///
-    /// openraft uses this function for calls to peers, and the timeouts that it asks for are too short for
-    /// slow machines. [`crate::network`] applies its own timeouts to those calls.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(time.max(DISK_TIMEOUT), future)
+        TokioRuntime::timeout(time, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -28,6 +28,8 @@ use std::time::Duration;
 
 use kos_core::cluster::{ClusterEntry, ClusterState};
 use kos_types::{NodeId, Result};
+// Cargo.toml explains this dependency.
+use num_traits as _;
 
 pub use clock::now;
 pub use learner::is_learner;

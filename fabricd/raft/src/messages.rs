@@ -4,7 +4,7 @@ use std::fmt;
 
 use kos_core::cluster::{ClusterEntry, ClusterState};
 use kos_types::{Error, Kind, Result};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +65,7 @@ pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, String>;
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RaftMessage {
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<Types>),
+    Vote(VoteMessage),
     PreVote(VoteRequest<Types>),
     Snapshot {
         vote: Vote,
@@ -77,6 +77,70 @@ pub(crate) enum RaftMessage {
     Propose(RaftCommand),
     /// Tells the receiver, which has just become the only voter, to start an election.
     Elect,
+}
+
+/// A vote request that release 0.3.0 understands too. That release marks the election of a leadership transfer with a
+/// flag, whereas openraft now names the leader that has authorized it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct VoteMessage {
+    #[serde(flatten)]
+    request: VoteRequest<Types>,
+    #[serde(default)]
+    leadership_transfer: bool,
+}
+
+impl From<VoteRequest<Types>> for VoteMessage {
+    fn from(request: VoteRequest<Types>) -> Self {
+        Self { leadership_transfer: request.leadership_transfer_from.is_some(), request }
+    }
+}
+
+impl VoteMessage {
+    /// Returns the request for a voter whose current vote is `own`. A transfer that names no leader counts as
+    /// authorized only by the leader of the preceding term.
+    pub(crate) fn into_request(self, own: Vote) -> VoteRequest<Types> {
+        let Self { mut request, leadership_transfer } = self;
+        if leadership_transfer && request.vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term) {
+            request.leadership_transfer_from.get_or_insert(own);
+        }
+        request
+    }
+}
+
+/// The response to an append request. All releases use this format.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The follower has accepted all entries.
+    Success,
+    /// The follower's log lacks the entry that precedes the request's entries.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<Types>> for AppendResponse {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl AppendResponse {
+    /// Returns the result of a request whose entries follow `previous` and end with `last`. Returns `None` for a
+    /// conflict at the start of the log, which cannot occur.
+    pub(crate) fn into_result(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Option<AppendResult<Types>> {
+        Some(match self {
+            Self::Success => Ok(last),
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
 }
 
 /// The response to a proposal.
@@ -95,4 +159,53 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     serde_json::from_slice(bytes).map_err(|e| Error::new(Kind::Invalid, format!("Raft message: {e}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The request of node 2 for term 8 in a leadership transfer, as release 0.3.0 sends it.
+    const OLD_TRANSFER: &str = r#"{"vote":{"vote":{"leader_id":{"term":8,"voted_for":2},"committed":false},
+        "last_log_id":null,"leadership_transfer":true}}"#;
+
+    fn authorized_by(message: &[u8], own: Vote) -> Option<Vote> {
+        let Ok(RaftMessage::Vote(message)) = decode(message) else { panic!("not a vote request") };
+        message.into_request(own).leadership_transfer_from
+    }
+
+    #[test]
+    fn transfer_of_an_older_release_overrides_only_the_lease_of_the_preceding_term() {
+        let [preceding, newer] = [7, 8].map(|term| Vote::new_committed(term, 1));
+        assert_eq!(authorized_by(OLD_TRANSFER.as_bytes(), preceding), Some(preceding));
+        assert_eq!(authorized_by(OLD_TRANSFER.as_bytes(), newer), None);
+        assert_eq!(authorized_by(OLD_TRANSFER.replace("true", "false").as_bytes(), preceding), None);
+    }
+
+    #[test]
+    fn append_responses_keep_their_format() {
+        let log_id = openraft::testing::log_id::<Types>(7, 1, 5);
+        let higher = r#"{"HigherVote":{"leader_id":{"term":8,"voted_for":2},"committed":false}}"#;
+        for (result, text) in [
+            (Ok(None), r#""Success""#),
+            (Err(AppendError::Conflict { log_id, hint: None }), r#""Conflict""#),
+            (Err(AppendError::HigherVote(Vote::new(8, 2))), higher),
+        ] {
+            assert_eq!(encode(&AppendResponse::from(result.clone())).expect("encodes"), text.as_bytes());
+            let response: AppendResponse = decode(text.as_bytes()).expect("decodes");
+            assert_eq!(response.into_result(Some(log_id), None), Some(result));
+        }
+    }
+
+    #[test]
+    fn transfer_is_marked_for_both_releases() {
+        let leader = Vote::new_committed(7, 1);
+        let request =
+            VoteRequest { leadership_transfer_from: Some(leader), ..VoteRequest::new(Vote::new(8, 2), None) };
+        let sent = encode(&RaftMessage::Vote(request.into())).expect("encodes");
+        assert_eq!(authorized_by(&sent, Vote::new_committed(7, 3)), Some(leader));
+        let mut sent: serde_json::Value = decode(&sent).expect("JSON");
+        sent["vote"].as_object_mut().expect("an object").remove("leadership_transfer_from");
+        assert_eq!(sent, decode::<serde_json::Value>(OLD_TRANSFER.as_bytes()).expect("JSON"));
+    }
 }

@@ -10,8 +10,8 @@ use kos_types::{NodeId, lock};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use serde::de::DeserializeOwned;
@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use crate::RaftTransport;
 use crate::backoff::{AdaptiveTimeout, ElectionBackoff};
 use crate::clock::now;
-use crate::messages::{RaftMessage, Snapshot, Types, Vote, decode, encode};
+use crate::messages::{AppendResponse, RaftMessage, Snapshot, Types, Vote, decode, encode};
 
 /// The timeout for calls in which the peer must write to its disk, such as vote requests. A long timeout is
 /// useful, because a late vote still counts as long as the election is running.
@@ -72,11 +72,13 @@ impl RaftNetworkV2<Types> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let began = Instant::now();
-        let answer = self.call(&RaftMessage::Append(request), self.append_timeout.get()).await;
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let (began, previous, last) = (Instant::now(), request.prev_log_id, request.last_log_id());
+        let answer =
+            self.call::<AppendResponse>(&RaftMessage::Append(request), self.append_timeout.get()).await;
         self.append_timeout.observe(began.elapsed());
-        answer
+        let invalid = || RPCError::Unreachable(Unreachable::from_string("a conflict before the first entry"));
+        answer?.into_result(previous, last).ok_or_else(invalid)
     }
 
     async fn vote(
@@ -84,7 +86,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(&RaftMessage::Vote(request), DISK_TIMEOUT).await
+        self.call(&RaftMessage::Vote(request.into()), DISK_TIMEOUT).await
     }
 
     async fn pre_vote(

@@ -15,7 +15,7 @@ use kos_core::cluster::{ClusterEntry, ClusterState, ELECTION_HOLDOFF, HEARTBEAT}
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::{ChangeMembers, Config, EmptyNode, RaftMetrics, SnapshotPolicy};
 use serde::Serialize;
 use tokio::runtime::{Builder, Runtime};
@@ -25,7 +25,9 @@ use crate::RaftEvent;
 use crate::clock::now;
 use crate::learner::Learner;
 use crate::log::RaftLog;
-use crate::messages::{ProposalResponse, RaftCommand, RaftMessage, Snapshot, Types, decode, encode};
+use crate::messages::{
+    AppendResponse, ProposalResponse, RaftCommand, RaftMessage, Snapshot, Types, decode, encode,
+};
 use crate::network::{DISK_TIMEOUT, Network};
 use crate::state::{ClusterStateMachine, SharedClusterState, read};
 
@@ -423,7 +425,10 @@ impl Raft {
         let response = async {
             match message {
                 RaftMessage::Append(request) => append(&core, &self.log, request).await,
-                RaftMessage::Vote(request) => encode_response(core.vote(request).await),
+                RaftMessage::Vote(message) => {
+                    let own = core.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?;
+                    encode_response(core.vote(message.into_request(own)).await)
+                }
                 RaftMessage::PreVote(request) => encode_response(core.pre_vote(request).await),
                 RaftMessage::Snapshot { vote, meta, record } => {
                     let snapshot = Snapshot { meta, snapshot: record };
@@ -467,7 +472,7 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
     let mut response = pin!(core.append_entries(request));
     if needs_no_write {
         if let Ok(response) = timeout(SHORT_WAIT, &mut response).await {
-            return encode_response(response);
+            return encode_response(response.map(AppendResponse::from));
         }
         // Find out whether openraft has accepted the heartbeat, although it has not responded yet.
         //
@@ -476,10 +481,10 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
         // if it knows a newer vote than the one in the heartbeat. Equal votes therefore mean that the
         // heartbeat was accepted.
         if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
-            return encode(&AppendEntriesResponse::<Types>::Success);
+            return encode(&AppendResponse::Success);
         }
     }
-    encode_response(response.await)
+    encode_response(response.await.map(AppendResponse::from))
 }
 
 /// Starts openraft from the stored state. Also starts two background tasks: one reports Raft events, and the

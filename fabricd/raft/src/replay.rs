@@ -45,7 +45,12 @@ pub(crate) fn guard(core: &Core, log: &RaftLog, own: NodeId, message: &RaftMessa
 pub(crate) async fn allow_elections(core: &Core, log: &RaftLog) {
     let mut metrics = core.metrics();
     loop {
-        log.check_term(0, |is_reached| core.runtime_config().elect(is_reached));
+        log.check_term(0, |is_reached| {
+            // Each call wakes Raft, which then publishes its metrics again.
+            if core.runtime_config().is_elect_enabled() != is_reached {
+                core.runtime_config().elect(is_reached);
+            }
+        });
         if metrics.changed().await.is_err() {
             return;
         }

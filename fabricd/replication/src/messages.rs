@@ -86,12 +86,12 @@ pub(crate) enum ReplicationResponse {
     Hash([u8; 32]),
 }
 
-fn failed(e: postcard::Error) -> Error {
-    Error::new(Kind::Invalid, format!("invalid replication message: {e}"))
+fn failed(e: impl std::fmt::Debug) -> Error {
+    Error::new(Kind::Invalid, format!("invalid replication message: {e:?}"))
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(failed)
+    postcard::to_vec(value).map_err(failed)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {

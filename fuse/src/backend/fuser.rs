@@ -3,7 +3,7 @@
 //! - `convert`, which translates types and replies.
 //! - `timeout`, which fails hung requests.
 //!
-//! This backend receives neither interrupts nor flock(2) locks. Another process cannot take over its
+//! This backend handles neither interrupts nor flock(2) locks. Another process cannot take over its
 //! connection.
 
 mod convert;
@@ -16,23 +16,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 use fuser::{
-    Config, CopyFileRangeFlags, FileHandle, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    SessionACL, TimeOrNow, WriteFlags,
+    Config, CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, InitFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock,
+    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, SessionACL, Whence,
+    WriteFlags, XattrFlags,
 };
 use kos_types::{Fabric, FileKind, SetAttr, SetSize, caller};
 
 use self::convert::{
-    attributes, conflicting_lock, created, data, empty, entry, ino, lock, position, space, time_change,
-    value, written,
+    attributes, conflicting_lock, copied, created, data, empty, entry, file_kind, ino, lock, permissions,
+    position, space, time_change, value, written,
 };
-use super::requests::{RequestContext, RequestHandler, WriteArgs, kind_of_mode};
+use super::requests::{RequestContext, RequestHandler, WriteArgs};
 use super::{BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, WRITE_BYTES_MAX};
-use crate::fs::{Fs, is_privileged};
+use crate::fs::Fs;
 
 /// The FUSE features to request. All are optional: the mount still works if the kernel lacks some of them.
 const WANTED: [InitFlags; 11] = [
@@ -83,13 +83,16 @@ struct FuserHandler<F>(RequestHandler<F>);
 const READDIRPLUS_FLAGS: InitFlags = InitFlags::FUSE_DO_READDIRPLUS.union(InitFlags::FUSE_READDIRPLUS_AUTO);
 
 fn context(request: &Request) -> RequestContext {
-    RequestContext::begin(request.unique().0, (request.uid(), request.gid(), request.pid()))
+    // Only an ID-mapped mount omits the IDs, and this backend allows none. No user has the ID `u32::MAX`.
+    let [uid, gid] = [request.uid(), request.gid()].map(|id| id.unwrap_or(u32::MAX));
+    RequestContext::begin(request.request_id().0, (uid, gid, request.pid()))
 }
 
 impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Ask the kernel to forward only POSIX locks. fuser cannot tell flock(2) locks from POSIX locks, so
-        // flock(2) locks are left to the local kernel.
+        // The request handler does not use the extended form of SETXATTR.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
+        // Ask the kernel to forward only POSIX locks. flock(2) locks are left to the local kernel.
         let locks = self.0.fs.share_locks.then_some(InitFlags::FUSE_POSIX_LOCKS);
         let is_wanted = |flag: &InitFlags| self.0.fs.uses_readdirplus() || !READDIRPLUS_FLAGS.contains(*flag);
         for flag in WANTED.into_iter().filter(is_wanted).chain(locks) {
@@ -144,28 +147,19 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         &self,
         req: &Request,
         node: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
+        kill_suidgid: bool,
         reply: ReplyAttr,
     ) {
         let set = SetAttr {
-            mode,
-            uid,
-            gid,
-            size: size.map(|size| SetSize { size }),
-            atime: atime.map(time_change),
-            mtime: mtime.map(time_change),
-            kill_suidgid: size.is_some() && !is_privileged(req.uid()),
+            mode: changes.mode.map(permissions),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size.map(|size| SetSize { size }),
+            atime: changes.atime.map(time_change),
+            mtime: changes.mtime.map(time_change),
+            kill_suidgid,
         };
         self.0.setattr(ino(node), (set, handle.is_some()), context(req), attributes(reply));
     }
@@ -180,15 +174,18 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let bits = (mode & 0o7777, umask, rdev);
+        let bits = (permissions(mode), permissions(umask), rdev);
         self.0.create_node(
             (ino(parent), name.as_bytes()),
-            kind_of_mode(mode),
+            Some(file_kind(kind)),
             bits,
             context(req),
             b"",
@@ -196,8 +193,18 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         );
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        let bits = (mode & 0o7777, umask, 0);
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let bits = (permissions(mode), permissions(umask), 0);
         self.0.create_node(
             (ino(parent), name.as_bytes()),
             Some(FileKind::Dir),
@@ -216,7 +223,16 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         self.0.rmdir((ino(parent), name.as_bytes()), context(req), empty(reply));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let (name, target) = ((ino(parent), name.as_bytes()), target.as_os_str().as_bytes());
         let bits = (0o777, 0, 0);
         self.0.create_node(name, Some(FileKind::Symlink), bits, context(req), target, entry(reply));
@@ -230,6 +246,7 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let (old, new) = ((ino(parent), name.as_bytes()), (ino(newparent), newname.as_bytes()));
@@ -240,7 +257,7 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         self.0.link(ino(node), (ino(newparent), newname.as_bytes()), context(req), entry(reply));
     }
 
-    fn open(&self, req: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, req: &Request, node: INodeNo, flags: OpenFlags, _kill_suidgid: bool, reply: ReplyOpen) {
         self.0.open(ino(node), flags.0, context(req), reply);
     }
 
@@ -249,13 +266,16 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
+        _kill_suidgid: bool,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let name = (ino(parent), name.as_bytes());
-        self.0.create(name, (mode, umask), flags, context(req), created(reply));
+        self.0.create(name, (permissions(mode), permissions(umask)), flags.0, context(req), created(reply));
     }
 
     fn read(
@@ -304,12 +324,11 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         caller::set(req.pid());
-        conflicting_lock(reply, self.0.getlk(ino(node), lock(lock_owner, (start, end), typ, pid)));
+        conflicting_lock(reply, self.0.getlk(ino(node), lock(lock_owner, (start, end), kind, 0)));
     }
 
     fn setlk(
@@ -320,12 +339,12 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        kind: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let wanted = lock(lock_owner, (start, end), typ, pid);
+        let wanted = lock(lock_owner, (start, end), kind, pid);
         self.0.setlk((ino(node), fh.0), wanted, sleep, context(req), empty(reply));
     }
 
@@ -379,11 +398,12 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         node: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        self.0.setxattr(ino(node), (name.as_bytes(), value), flags, context(req), empty(reply));
+        self.0.setxattr(ino(node), (name.as_bytes(), value), flags.bits(), context(req), empty(reply));
     }
 
     fn getxattr(&self, req: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -406,10 +426,10 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         _fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        self.0.fallocate(ino(node), (offset, length), mode, context(req), empty(reply));
+        self.0.fallocate(ino(node), (offset, length), mode.bits(), context(req), empty(reply));
     }
 
     fn lseek(
@@ -417,12 +437,16 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         req: &Request,
         node: INodeNo,
         _fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         caller::set(req.pid());
-        self.0.lseek(ino(node), offset, whence, position(reply));
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
+        self.0.lseek(ino(node), offset.cast_signed(), whence, position(reply));
     }
 
     fn copy_file_range(
@@ -436,12 +460,12 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
-        // Copy at most 1 GiB, because the byte count in the reply has only 32 bits. The limit is a multiple
-        // of the block size, so the program's next call stays aligned.
+        // Copy at most 1 GiB, because the byte count in an older kernel's reply has only 32 bits. The limit
+        // is a multiple of the block size, so the program's next call stays aligned.
         let len = len.min(1 << 30);
         let (source, target) = ((ino(ino_in), offset_in), (ino(ino_out), offset_out));
-        self.0.copy(source, target, len, context(req), written(reply));
+        self.0.copy(source, target, len, context(req), copied(reply));
     }
 }

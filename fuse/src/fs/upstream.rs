@@ -104,7 +104,7 @@ impl<F: Fabric> Fs<F> {
         if let UpstreamResponse::Tasks { changes, .. } = response {
             self.fetch_waiters.polled(changes_before, changes);
         }
-        postcard::to_stdvec(&response)
+        postcard::to_vec(&response)
             .map_err(|e| Error::new(Kind::Io, format!("cannot encode a response: {e}")))
     }
 

@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SessionACL,
-    TimeOrNow, WriteFlags,
+    Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, SessionACL, SetAttr, WriteFlags,
 };
 use rustix::mount::{MountFlags, UnmountFlags};
 
@@ -302,6 +302,8 @@ impl PowerFsSession {
 
 impl Filesystem for PowerFsSession {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // The simulation models a direct write as one request at a time.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         // Ignore errors, because these settings only affect speed.
         let _ = config.add_capabilities(InitFlags::FUSE_MAX_PAGES);
         let _ = config.set_max_write(WRITE_BYTES_MAX);
@@ -326,27 +328,19 @@ impl Filesystem for PowerFsSession {
         &self,
         _req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        _kill_suidgid: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr { mode, uid, gid, size, .. } = changes;
         self.run_or_queue(ino, move |own| {
             let changed = own.0.with(|disk| {
                 if let Some(size) = size {
                     disk.change(ino.0, ContentChange::Size(size))?;
                 }
                 disk.set_meta(ino.0, |meta| {
-                    meta.mode = mode.map_or(meta.mode, |mode| mode & 0o7777);
+                    meta.mode = mode.map_or(meta.mode, |mode| mode.bits().into());
                     meta.uid = uid.unwrap_or(meta.uid);
                     meta.gid = gid.unwrap_or(meta.gid);
                 })?;
@@ -359,8 +353,18 @@ impl Filesystem for PowerFsSession {
         });
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, file: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
-        let (path, owner) = (name(parent, file), (req.uid(), req.gid()));
+    fn mkdir(
+        &self,
+        _req: &Request,
+        parent: INodeNo,
+        file: &OsStr,
+        mode: Mode,
+        _umask: Mode,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let (path, owner, mode) = (name(parent, file), (owner.uid, owner.gid), mode.bits().into());
         self.run_or_queue(parent, move |own| entry(reply, own.create(owner, path, true, mode)));
     }
 
@@ -387,6 +391,7 @@ impl Filesystem for PowerFsSession {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let replace = match flags {
@@ -399,7 +404,7 @@ impl Filesystem for PowerFsSession {
         self.run_or_queue(dir, move |own| empty(reply, own.0.with(|disk| disk.rename(from, to, replace))));
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suidgid: bool, reply: ReplyOpen) {
         let truncate = flags.0 & libc::O_TRUNC != 0;
         self.run_or_queue(ino, move |own| match own.0.with(|disk| disk.open(ino.0, truncate)) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
@@ -409,15 +414,18 @@ impl Filesystem for PowerFsSession {
 
     fn create(
         &self,
-        req: &Request,
+        _req: &Request,
         parent: INodeNo,
         file: &OsStr,
-        mode: u32,
-        _umask: u32,
-        _flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        _flags: OpenFlags,
+        _kill_suidgid: bool,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let (path, owner) = (name(parent, file), (req.uid(), req.gid()));
+        let (path, owner, mode) = (name(parent, file), (owner.uid, owner.gid), mode.bits().into());
         self.run_or_queue(parent, move |own| match own.create(owner, path, false, mode) {
             Ok(attr) => {
                 reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
@@ -536,13 +544,13 @@ impl Filesystem for PowerFsSession {
         _fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
         let end = offset.saturating_add(length);
         self.run_or_queue(ino, move |own| {
-            let done = own.0.with(|disk| match mode {
+            let done = own.0.with(|disk| match mode.bits() {
                 PUNCH => disk.change(ino.0, ContentChange::Punch(offset..end)),
                 // Preallocation reserves no space, so a full disk is only reported by the later write.
                 libc::FALLOC_FL_KEEP_SIZE => Ok(()),

@@ -34,14 +34,13 @@ pub fn open_handle(dir: &File) -> io::Result<File> {
 
 /// Sends a command, and waits until the leader has executed it.
 pub fn send(handle: &File, command: &FetcherCommand) -> io::Result<()> {
-    let value = postcard::to_stdvec(command).map_err(io::Error::other)?;
+    let value = postcard::to_vec(command).map_err(io::Error::other)?;
     with_retries(|| fsetxattr(handle, CALL_XATTR, &value, XattrFlags::empty()))
 }
 
 /// Sends a query about `file`.
 pub fn query(file: &File, query: FetcherQuery) -> io::Result<UpstreamResponse> {
-    let name =
-        format!("{CALL_XATTR}.{}", crate::hex(&postcard::to_stdvec(&query).map_err(io::Error::other)?));
+    let name = format!("{CALL_XATTR}.{}", crate::hex(&postcard::to_vec(&query).map_err(io::Error::other)?));
     let mut value = Vec::with_capacity(MESSAGE_BYTES_MAX);
     with_retries(|| fgetxattr(file, &name, spare_capacity(&mut value)))?;
     postcard::from_bytes(&value).map_err(io::Error::other)
@@ -105,7 +104,7 @@ mod tests {
     fn overhead_covers_the_largest_numbers() {
         let (text, mtime) = (|| "x".repeat(1024), Time { secs: i64::MIN, nanos: u32::MAX });
         let object = RemoteObject { path: text(), size: u64::MAX, mtime, version: text(), commit: text() };
-        let encoded = postcard::to_stdvec(&FetcherCommand::Import(vec![object])).expect("encode");
+        let encoded = postcard::to_vec(&FetcherCommand::Import(vec![object])).expect("encode");
         assert!(encoded.len() <= 3 * 1024 + ITEM_OVERHEAD_BYTES);
     }
 }

@@ -63,7 +63,7 @@ impl PassReport {
     }
 
     pub fn save(&self, keys_dir: &KeysDir, dir: Ino) -> io::Result<()> {
-        keys_dir.write(&StateFile::Report.name(dir), &postcard::to_stdvec(self).map_err(io::Error::other)?)
+        keys_dir.write(&StateFile::Report.name(dir), &postcard::to_vec(self).map_err(io::Error::other)?)
     }
 }
 

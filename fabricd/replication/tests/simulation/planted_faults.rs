@@ -43,7 +43,7 @@ impl Forger {
             postcard::take_from_bytes::<(u64, NodeId, u32)>(message).expect("an envelope");
         let answer = match variant {
             _ if from != self.leader => return None,
-            RAFT if self.forges_heartbeats => postcard::to_stdvec(&(RAFT, r#""Success""#)),
+            RAFT if self.forges_heartbeats => postcard::to_vec(&(RAFT, r#""Success""#)),
             REPLICATION => {
                 if let (_term, ReplicationRequest::Append { last, .. }) =
                     postcard::from_bytes::<(u64, _)>(body).expect("a request")
@@ -58,7 +58,7 @@ impl Forger {
                         },
                     );
                 }
-                postcard::to_stdvec(&(REPLICATION, self.claimed.get(&to)?))
+                postcard::to_vec(&(REPLICATION, self.claimed.get(&to)?))
             }
             _ => return None,
         };

@@ -485,7 +485,7 @@ pub(crate) fn from_wire<T>(result: WireResult<T>) -> Result<T> {
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(|e| Error::new(Kind::Io, format!("encode: {e}")))
+    postcard::to_vec(value).map_err(|e| Error::new(Kind::Io, format!("encode: {e}")))
 }
 
 /// Decodes a message. Trailing bytes are an error.
@@ -493,7 +493,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok(_) => Err(Error::new(Kind::Invalid, "decode: bytes after the message")),
-        Err(e) => Err(Error::new(Kind::Invalid, format!("decode: {e}"))),
+        Err(e) => Err(Error::new(Kind::Invalid, format!("decode: {e:?}"))),
     }
 }
 
@@ -502,7 +502,7 @@ pub(crate) fn decode_with_trailer<M: DeserializeOwned, T: DeserializeOwned>(
     bytes: &[u8],
 ) -> Result<(M, Option<T>)> {
     let (message, rest) =
-        postcard::take_from_bytes(bytes).map_err(|e| Error::new(Kind::Invalid, format!("decode: {e}")))?;
+        postcard::take_from_bytes(bytes).map_err(|e| Error::new(Kind::Invalid, format!("decode: {e:?}")))?;
     Ok((message, (!rest.is_empty()).then(|| decode(rest)).transpose()?))
 }
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    BackingId, Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, LockOwner, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, TimeOrNow,
+    BackingId, Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, LockOwner, LockType,
+    Mode, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, TimeOrNow,
 };
 use kos_types::{Attr, Dirent, FileKind, Ino, Time, TimeChange, limits};
 
@@ -36,6 +36,22 @@ const fn file_type(kind: FileKind) -> FileType {
         FileKind::CharDev => FileType::CharDevice,
         FileKind::BlockDev => FileType::BlockDevice,
     }
+}
+
+pub(super) const fn file_kind(kind: FileType) -> FileKind {
+    match kind {
+        FileType::RegularFile => FileKind::File,
+        FileType::Directory => FileKind::Dir,
+        FileType::Symlink => FileKind::Symlink,
+        FileType::NamedPipe => FileKind::Fifo,
+        FileType::Socket => FileKind::Socket,
+        FileType::CharDevice => FileKind::CharDev,
+        FileType::BlockDevice => FileKind::BlockDev,
+    }
+}
+
+pub(super) fn permissions(mode: Mode) -> u32 {
+    mode.bits().into()
 }
 
 fn system_time(time: Time) -> SystemTime {
@@ -89,7 +105,12 @@ fn file_attr(attr: &Attr) -> FileAttr {
     }
 }
 
-pub(super) const fn lock(owner: LockOwner, (start, last): (u64, u64), kind: i32, pid: u32) -> LockArgs {
+pub(super) const fn lock(owner: LockOwner, (start, last): (u64, u64), kind: LockType, pid: u32) -> LockArgs {
+    let kind = match kind {
+        LockType::Read => libc::F_RDLCK,
+        LockType::Write => libc::F_WRLCK,
+        LockType::Unlock => libc::F_UNLCK,
+    };
     LockArgs { owner: owner.0, start, last, kind, pid, flock: false }
 }
 
@@ -121,11 +142,9 @@ pub(super) fn attributes(reply: ReplyAttr) -> impl ReplyFn<AttrReply> {
 
 pub(super) fn created(reply: ReplyCreate) -> impl ReplyFn<CreateReply> {
     move |answer: FuseResult<CreateReply>| match answer {
-        // The directory entry and the attributes have separate cache lifetimes (TTLs), but the `fuser` crate
-        // accepts only one. Use the directory entry's TTL for both.
-        Ok(CreateReply { found: AttrReply { attr, name_ttl, .. }, handle, caching }) => {
+        Ok(CreateReply { found: AttrReply { attr, ttl, name_ttl, .. }, handle, caching }) => {
             let (handle, flags) = (FileHandle(handle), open_flags(&caching));
-            reply.created(&name_ttl, &file_attr(&attr), Generation(0), handle, flags);
+            reply.created_with_ttls(&ttl, &name_ttl, &file_attr(&attr), Generation(0), handle, flags);
         }
         Err(e) => reply.error(Errno::from_i32(e)),
     }
@@ -153,9 +172,23 @@ pub(super) fn written<N: TryInto<u32>>(reply: ReplyWrite) -> impl ReplyFn<N> {
     }
 }
 
+pub(super) fn copied(reply: ReplyCopyFileRange) -> impl ReplyFn<u64> {
+    move |answer: FuseResult<u64>| match answer {
+        Ok(len) => reply.copied(len),
+        Err(e) => reply.error(Errno::from_i32(e)),
+    }
+}
+
 pub(super) fn conflicting_lock(reply: ReplyLock, answer: FuseResult<LockArgs>) {
     match answer {
-        Ok(LockArgs { start, last, kind, pid, .. }) => reply.locked(start, last, kind, pid),
+        Ok(LockArgs { start, last, kind, pid, .. }) => {
+            let kind = match kind {
+                libc::F_RDLCK => LockType::Read,
+                libc::F_WRLCK => LockType::Write,
+                _ => LockType::Unlock,
+            };
+            reply.locked(start, last, kind, pid);
+        }
         Err(e) => reply.error(Errno::from_i32(e)),
     }
 }
@@ -181,7 +214,7 @@ pub(super) fn space(reply: ReplyStatfs, answer: FuseResult<StatfsReply>) {
 
 pub(super) fn position(reply: ReplyLseek) -> impl ReplyFn<i64> {
     move |answer: FuseResult<i64>| match answer {
-        Ok(found) => reply.offset(found),
+        Ok(found) => reply.offset(found.cast_unsigned()),
         Err(e) => reply.error(Errno::from_i32(e)),
     }
 }
@@ -235,8 +268,7 @@ impl DirReply for ReplyDirectoryPlus {
 
     fn add(&mut self, entry: &Dirent, ttl: Duration, generation: u8) -> bool {
         let name = OsStr::from_bytes(&entry.name);
-        let (node, attr) = (INodeNo(entry.attr.ino.0), file_attr(&entry.attr));
-        Self::add(self, node, entry.cookie, name, &ttl, &attr, Generation(generation.into()))
+        Self::add(self, entry.cookie, name, &ttl, &file_attr(&entry.attr), Generation(generation.into()))
     }
 
     fn done(self, answer: FuseResult<()>) {

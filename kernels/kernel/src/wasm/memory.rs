@@ -11,7 +11,7 @@ use std::ptr;
 use rustix::mm::{
     MapFlags, MprotectFlags, MremapFlags, ProtFlags, mmap_anonymous, mprotect, mremap_fixed, munmap,
 };
-use wasmtime::{LinearMemory, MemoryCreator, MemoryType};
+use wasmtime::{LinearMemory, MemoryCreator, MemoryRequest, format_err};
 
 /// The WebAssembly page size. Each mapped file starts at a page boundary.
 pub(super) const PAGE: usize = 64 << 10;
@@ -24,22 +24,15 @@ pub(super) struct FileMemoryCreator(pub(super) usize);
 // modified from outside. Such changes can affect the module's results, but cannot let its code escape the
 // memory.
 unsafe impl MemoryCreator for FileMemoryCreator {
-    fn new_memory(
-        &self,
-        _kind: MemoryType,
-        minimum: usize,
-        _maximum: Option<usize>,
-        reserved: Option<usize>,
-        guard: usize,
-    ) -> Result<Box<dyn LinearMemory>, String> {
-        let capacity = reserved.unwrap_or(0).max(minimum).saturating_add(self.0);
-        let length = capacity.saturating_add(guard).max(PAGE);
+    fn new_memory(&self, request: &MemoryRequest<'_>) -> wasmtime::Result<Box<dyn LinearMemory>> {
+        let capacity = request.reserved_size_in_bytes().max(request.minimum()).saturating_add(self.0);
+        let length = capacity.saturating_add(request.guard_size_in_bytes()).max(PAGE);
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
         // SAFETY: no address is given, so Linux chooses an unused range.
         let base = unsafe { mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) }
-            .map_err(|e| format!("cannot reserve {length} bytes of address space: {e}"))?;
+            .map_err(|e| format_err!("cannot reserve {length} bytes of address space: {e}"))?;
         let mut space = ReservedMemory { base: base.expose_provenance(), length, capacity, size: 0 };
-        space.grow_to(minimum).map_err(|e| e.to_string())?;
+        space.grow_to(request.minimum())?;
         Ok(Box::new(space))
     }
 }

@@ -186,7 +186,7 @@ impl<W: Write> FrameWriter<W> {
     }
 
     pub(super) fn frame(&mut self, message: &impl Serialize, data: &[u8]) -> io::Result<()> {
-        let message = postcard::to_stdvec(message).map_err(io::Error::other)?;
+        let message = postcard::to_vec(message).map_err(io::Error::other)?;
         let lengths = [message.len(), data.len()].map(|len| (len as u32).to_le_bytes());
         let parts = [lengths.as_flattened(), &message, data];
         self.1 = chain(&self.1, parts);

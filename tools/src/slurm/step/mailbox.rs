@@ -25,7 +25,7 @@ pub(super) fn pause(idle_since: Instant) {
 
 /// Creates or replaces a private file atomically.
 pub(super) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let (bytes, draft) = (postcard::to_stdvec(value).map_err(io::Error::other)?, path.with_extension("new"));
+    let (bytes, draft) = (postcard::to_vec(value).map_err(io::Error::other)?, path.with_extension("new"));
     let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
     file.write_all(&bytes)?;
     crate::jobs::submit::close(file)?;
