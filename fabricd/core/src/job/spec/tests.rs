@@ -247,6 +247,17 @@ fn json_surrogate_pairs_are_decoded() {
 }
 
 #[test]
+fn control_characters_and_loose_yaml_stay_accepted() {
+    for (text, word) in [
+        ("{\"command\": [\"a\u{7f}\u{9b}\"]}", "a\u{7f}\u{9b}"),
+        ("command:\n  - a\u{1b}b\n", "a\u{1b}b"),
+        ("command:\n- \"a\nb\"\n", "a b"),
+    ] {
+        assert_eq!(good(text).command, Some(vec![word.to_owned()]));
+    }
+}
+
+#[test]
 fn refusals_name_the_line_and_the_key() {
     for (text, line, word) in [
         ("#!/bin/sh\n#KOS --colour=3\n", 2, "colour"),
