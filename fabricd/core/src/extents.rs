@@ -343,6 +343,26 @@ pub(crate) fn pack<T: MetadataRead>(
     outcome
 }
 
+/// Returns the records that recoding a range of a file changes: the live and preserved extents that start in the
+/// range and refer to `stripe`. There are several if writes have split an extent or moved it to the history.
+pub(crate) fn recoded_records<T: MetadataRead>(
+    tables: &T,
+    ino: Ino,
+    (off, len): (u64, u64),
+    stripe: StripeId,
+) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let (first, end) = (keys::extent(ino, off), keys::extent(ino, end_of(off, len)?));
+    let live = tables.scan(&first, &end, usize::MAX)?;
+    let preserved = tables.scan(&keys::history(&first, Seq(0)), &keys::history(&end, Seq(0)), usize::MAX)?;
+    let mut records = Vec::new();
+    for (key, value) in live.into_iter().chain(preserved) {
+        if matches!(ExtentRecord::decode(&value)?.location, ExtentLocation::Stripe(id, _) if id == stripe) {
+            records.push((key, value));
+        }
+    }
+    Ok(records)
+}
+
 /// Points the live and preserved extents in a range at another stripe with the same data. Each record keeps its
 /// birth, so it stays in the same snapshots.
 pub(crate) fn recode<T: MetadataRead>(txn: &mut Txn<'_, T>, recode: &Recode) -> Result<()> {
@@ -350,21 +370,10 @@ pub(crate) fn recode<T: MetadataRead>(txn: &mut Txn<'_, T>, recode: &Recode) -> 
     if is_written {
         register_stripe(txn, new)?;
     }
-    // The caller has seen one extent in this range, but writes may have split it or moved it to the history.
-    let (first, end) = (keys::extent(ino, off), keys::extent(ino, end_of(off, len)?));
-    let mut records = txn.tables.scan(&first, &end, usize::MAX)?;
-    records.extend(txn.tables.scan(
-        &keys::history(&first, Seq(0)),
-        &keys::history(&end, Seq(0)),
-        usize::MAX,
-    )?);
     let mut outcome = Err(Error::new(Kind::NotFound, "recode: the extent no longer exists"));
-    for (key, value) in records {
+    for (key, value) in recoded_records(&txn.tables, ino, (off, len), old)? {
         let before = ExtentRecord::decode(&value)?;
-        let ExtentLocation::Stripe(id, at) = before.location else { continue };
-        if id != old {
-            continue;
-        }
+        let ExtentLocation::Stripe(_, at) = before.location else { continue };
         if stripe(txn, old)?.len != stripe(txn, new.0)?.len {
             return Err(Error::new(Kind::Invalid, "recode: the stripes differ in length"));
         }

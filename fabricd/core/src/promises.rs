@@ -10,7 +10,7 @@ use kos_types::{Geometry, Ino, Policy, Result, Seq, StripeId};
 use crate::policy::{self, DEPTH_MAX};
 use crate::read_ahead::ReadAhead;
 use crate::record::{ExtentLocation, ExtentRecord, Inode, birth};
-use crate::{MetadataRead, SnapshotView, attributes, history, keys, read};
+use crate::{MetadataRead, SnapshotView, attributes, extents, history, keys, read};
 
 /// The maximum number of directories whose last change or settings are remembered.
 const DIRS_MAX: usize = 64 << 10;
@@ -144,6 +144,22 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
             found.extend(policy.map(|policy| (view, policy)));
         }
         Ok(found)
+    }
+
+    /// Returns the policy that a replacement for the extent's stripe must meet, or `None` if nothing is promised.
+    /// Recoding also changes the other versions of the extent's range, and must make none of them less safe.
+    ///
+    /// # Errors
+    /// The errors of [`Self::of`].
+    pub fn for_recoding(&mut self, extent: &StripedExtent) -> Result<Option<Policy>> {
+        let &StripedExtent { ino, off, len, stripe, .. } = extent;
+        let mut policies = Vec::new();
+        for (key, value) in extents::recoded_records(self.tables, ino, (off, len), stripe)? {
+            if let Some(version) = StripedExtent::decode(&key, &value)? {
+                policies.extend(self.of(&version)?);
+            }
+        }
+        Ok(policies.into_iter().map(|(_, policy)| policy).reduce(Policy::safest))
     }
 
     fn policy_in(&mut self, view: u64, ino: Ino) -> Result<Option<Policy>> {

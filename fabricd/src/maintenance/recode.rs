@@ -163,11 +163,9 @@ impl RecodePass<'_> {
     }
 
     fn examine(&mut self, extent: &StripedExtent, stripe: &Stripe, policies: &[(u64, Policy)]) -> Result<()> {
-        let policies = || policies.iter().map(|&(_, policy)| policy);
-        let shortfall = policies().find_map(|policy| self.domains.shortfall(stripe, policy));
-        let (Some(shortfall), Some(wanted)) = (shortfall, policies().reduce(Policy::safest)) else {
-            return Ok(());
-        };
+        let shortfall = policies.iter().find_map(|&(_, policy)| self.domains.shortfall(stripe, policy));
+        let Some(shortfall) = shortfall else { return Ok(()) };
+        let Some(wanted) = replacement_policy(self.node, &self.domains, extent)? else { return Ok(()) };
         if self.node.stripes.failure_domains() != self.domains {
             return Err(Error::new(Kind::Busy, "the machines or disks have just changed"));
         }
@@ -191,6 +189,20 @@ impl RecodePass<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the policy for a stripe that replaces that of `extent`, or `None` if the extent no longer needs one.
+fn replacement_policy(
+    node: &NodeState,
+    domains: &FailureDomains,
+    extent: &StripedExtent,
+) -> Result<Option<Policy>> {
+    let resolve = || Promises::new(&*node.db, domains.default_code())?.for_recoding(extent);
+    match resolve() {
+        // A snapshot was deleted.
+        Err(e) if e.kind() == Kind::Stale => resolve(),
+        wanted => wanted,
     }
 }
 
@@ -326,15 +338,16 @@ fn recode_file(node: &NodeState, ino: Ino, deadline: Instant) -> Result<()> {
         return Ok(());
     }
     let mut promises = Promises::new(db, domains.default_code())?;
+    let retry_if_stale = |e: Error| if e.kind() == Kind::Stale { unfinished() } else { e };
     for record in read::records(db, &keys::extents(ino)) {
         let (key, value) = record?;
         let Some(extent) = StripedExtent::decode(&key, &value)? else { continue };
         let Some(stripe) = read::stripe(db, extent.stripe)? else { continue };
-        let policies =
-            promises.of(&extent).map_err(|e| if e.kind() == Kind::Stale { unfinished() } else { e })?;
+        let policies = promises.of(&extent).map_err(retry_if_stale)?;
         let [(0, live), ..] = policies[..] else { break };
-        if domains.shortfall(&stripe, live) == Some(Shortfall::Policy) {
-            let wanted = policies.iter().fold(live, |safest, &(_, policy)| safest.safest(policy));
+        if domains.shortfall(&stripe, live) == Some(Shortfall::Policy)
+            && let Some(wanted) = replacement_policy(node, &domains, &extent).map_err(retry_if_stale)?
+        {
             recode(node, &domains, (&extent, &stripe), (wanted, Shortfall::Policy))?;
             if Instant::now() > deadline {
                 return Err(unfinished());

@@ -8,6 +8,7 @@ use std::process::Command;
 use kos_tests::{Rng, binary, copy_binary, seed};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, removexattr, setxattr};
 
+use crate::extremes::{sh, started};
 use crate::restore::{describe_tree, populate};
 use crate::test_env::{LEN, TestEnv, expect};
 
@@ -304,4 +305,14 @@ fn encrypted_stream_needs_its_key_and_can_be_resumed() {
     transfer.sh(&format!("{resume} | kos snap receive $COPY --identity a"), 0);
     transfer.assert_received("one");
     assert!(transfer.sh("cat stream | kos snap receive $COPY --identity a", 0).contains("already contains"));
+}
+
+#[test]
+fn recoding_the_rest_of_an_overwritten_extent_keeps_the_snapshot_on_disk() {
+    let script = "mkdir narrow memory
+        kos set narrow durability=disk ec=2+1; kos set memory durability=memory ec=4+2
+        head -c 3M /dev/urandom > narrow/file; kos snap create before
+        printf x | dd of=narrow/file bs=1 seek=1000000 conv=notrunc,fsync status=none
+        mv narrow/file memory; sync memory/file; kos sync; kos check";
+    sh(&started(), script, 0);
 }
