@@ -313,6 +313,9 @@ fn recoding_the_rest_of_an_overwritten_extent_keeps_the_snapshot_on_disk() {
         kos set narrow durability=disk ec=2+1; kos set memory durability=memory ec=4+2
         head -c 3M /dev/urandom > narrow/file; kos snap create before
         printf x | dd of=narrow/file bs=1 seek=1000000 conv=notrunc,fsync status=none
-        mv narrow/file memory; sync memory/file; kos sync; kos check";
-    sh(&started(), script, 0);
+        mv narrow/file memory; sync memory/file";
+    let env = started();
+    sh(&env, script, 0);
+    env.kos(&["sync"], 0);
+    env.kos(&["check"], 0);
 }
