@@ -146,15 +146,14 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
         Ok(found)
     }
 
-    /// Returns the policy that a replacement for the extent's stripe must meet, or `None` if nothing is promised.
-    /// Recoding also changes the other versions of the extent's range, and must make none of them less safe.
+    /// Returns the policy that a replacement for `stripe` must meet in a range of a file, or `None` if nothing is
+    /// promised. Recoding changes all versions of the range, and must make none of them less safe.
     ///
     /// # Errors
     /// The errors of [`Self::of`].
-    pub fn for_recoding(&mut self, extent: &StripedExtent) -> Result<Option<Policy>> {
-        let &StripedExtent { ino, off, len, stripe, .. } = extent;
+    pub fn for_recoding(&mut self, ino: Ino, range: (u64, u64), stripe: StripeId) -> Result<Option<Policy>> {
         let mut policies = Vec::new();
-        for (key, value) in extents::recoded_records(self.tables, ino, (off, len), stripe)? {
+        for (key, value) in extents::recoded_records(self.tables, ino, range, stripe)? {
             if let Some(version) = StripedExtent::decode(&key, &value)? {
                 policies.extend(self.of(&version)?);
             }

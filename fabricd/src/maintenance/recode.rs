@@ -198,7 +198,8 @@ fn replacement_policy(
     domains: &FailureDomains,
     extent: &StripedExtent,
 ) -> Result<Option<Policy>> {
-    let resolve = || Promises::new(&*node.db, domains.default_code())?.for_recoding(extent);
+    let &StripedExtent { ino, off, len, stripe, .. } = extent;
+    let resolve = || Promises::new(&*node.db, domains.default_code())?.for_recoding(ino, (off, len), stripe);
     match resolve() {
         // A snapshot was deleted.
         Err(e) if e.kind() == Kind::Stale => resolve(),

@@ -1,11 +1,12 @@
 //! Tests compaction passes that examine only the changed files.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 
 use kos_rpc::MemberList;
 use kos_types::{
-    Cred, ExtentPut, FileKind, Ino, Op, Origin, Policy, ROOT, RenameMode, Reply, XattrMode, xattr,
+    Cred, ExtentPut, FileKind, Ino, Op, Origin, Policy, ROOT, RenameMode, Reply, StripeId, XattrMode, xattr,
 };
 
 use crate::committer::NodeState;
@@ -13,9 +14,20 @@ use crate::maintenance::compaction::CompactionPass;
 use crate::sync::thread::Worker;
 use crate::{MetadataServer, NodeOptions};
 
-const LEN: u64 = 10_000;
+pub(super) const LEN: u64 = 10_000;
 
-fn create(node: &NodeState, parent: Ino, name: u8, kind: FileKind) -> Ino {
+pub(super) fn open(dir: &Path) -> MetadataServer {
+    let options = NodeOptions {
+        data_dirs: vec![dir.to_owned()],
+        ram_bytes: 0,
+        resumes: false,
+        accepts_loss: false,
+        cluster: MemberList::default(),
+    };
+    MetadataServer::open(&options).expect("opens")
+}
+
+pub(super) fn create(node: &NodeState, parent: Ino, name: u8, kind: FileKind) -> Ino {
     let cred = Cred { uid: 0, gid: 0 };
     match node.propose(Op::Create {
         parent,
@@ -32,7 +44,7 @@ fn create(node: &NodeState, parent: Ino, name: u8, kind: FileKind) -> Ino {
     }
 }
 
-fn write(node: &NodeState, ino: Ino, off: u64) {
+pub(super) fn write(node: &NodeState, ino: Ino, off: u64) -> StripeId {
     let stripe = node.write_stripe(Policy::default(), &[7; LEN as usize]).expect("writes");
     let commit = Op::Commit {
         ino,
@@ -45,6 +57,7 @@ fn write(node: &NodeState, ino: Ino, off: u64) {
         may_exceed_quota: false,
     };
     node.commit(Origin::default(), commit).expect("commits");
+    stripe
 }
 
 /// Runs a pass over the changed files. Returns the numbers of extents that it examined and rewrote.
@@ -64,14 +77,7 @@ fn compact(node: &Arc<NodeState>) -> (u64, u64) {
 #[test]
 fn a_pass_examines_only_what_has_changed() {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = NodeOptions {
-        data_dirs: vec![dir.path().to_owned()],
-        ram_bytes: 0,
-        resumes: false,
-        accepts_loss: false,
-        cluster: MemberList::default(),
-    };
-    let server = MetadataServer::open(&options).expect("opens");
+    let server = open(dir.path());
     let node = &server.state;
     let outer = create(node, ROOT, b'O', FileKind::Dir);
     let inner = create(node, outer, b'I', FileKind::Dir);

@@ -24,6 +24,8 @@ mod fabric;
 mod jobs;
 mod metrics;
 mod open;
+#[cfg(test)]
+mod recode_tests;
 mod repair;
 mod sealed_cache;
 mod shard_io;

@@ -1,10 +1,12 @@
 //! Applies [`FailureDomains::shortfall`] to the commands that join stripes with files, or that change a
 //! file's policy. Both checks run in the committer, so no command can pass between a check and its change.
 
-use kos_core::promises::StripedExtent;
+use kos_core::promises::{Promises, StripedExtent};
 use kos_core::record::Stripe;
 use kos_core::{Changes, MetadataRead, keys, read};
-use kos_types::{Attr, Error, FileKind, Ino, JobOp, Kind, NodeId, Op, RenameMode, Reply, Result, xattr};
+use kos_types::{
+    Attr, Error, FileKind, Ino, JobOp, Kind, NodeId, Op, Recode, RenameMode, Reply, Result, xattr,
+};
 
 use super::protection::{FailureDomains, Shortfall};
 use super::stripes::Stripes;
@@ -31,6 +33,15 @@ impl PolicyGuard<'_> {
             _ => return Ok(()),
         };
         let domains = self.stripes.failure_domains();
+        // The recoder chose the policy before it wrote the stripe, and a snapshot may have been taken since.
+        if let &Op::Recode(Recode { ino, off, len, old, new: (new, ..), .. }) = op
+            && let Some(Some(stripe)) = changes.get(&keys::stripe(new))
+            && let Some(wanted) =
+                Promises::new(tables, domains.default_code())?.for_recoding(ino, (off, len), old)?
+            && domains.shortfall(&Stripe::decode(stripe)?, wanted).is_some()
+        {
+            return Err(Error::new(refusal, "the data is less safe than the policy of one of its versions"));
+        }
         for (key, value) in changes.iter().filter(|(key, _)| keys::is_extent(key)) {
             let extent = value.as_ref().map(|value| StripedExtent::decode(key, value)).transpose()?;
             let Some(StripedExtent { ino, stripe, .. }) = extent.flatten() else { continue };
