@@ -83,6 +83,24 @@ fn read_only_mounts_and_bad_paths_lose_nothing() {
 }
 
 #[test]
+fn a_refusal_names_the_given_path() {
+    let (mut daemon, second) = mounted(true);
+    let script = r#"mkdir tree; touch tree/file; tree=$PWD/tree; cd $(dirname $KOS)
+        mkdir local bound; ln -s $tree link
+        unshare -m sh -c "mount --bind $tree bound; for path in local link bound; do $KOS rmtree \$path; done" || true
+        ls $tree/file"#;
+    let (code, output) = shell(&second.mem(), script);
+    let expected = [
+        "local is not on kosfs",
+        "remove link: it is a mount point or",
+        "remove bound: it is a mount point or",
+    ];
+    assert!(code == Some(0) && expected.iter().all(|line| output.contains(line)), "{output}");
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
 fn limits_that_only_the_kernel_knows_are_respected() {
     let (mut daemon, second) = mounted(true);
     let script = r#"mkdir -p tree/{closed,covered}; touch tree/{closed,covered}/file; chown -R 4321 tree/closed; chmod 700 tree/closed

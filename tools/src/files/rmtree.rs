@@ -64,7 +64,12 @@ fn split(path: &Path) -> Outcome<(std::fs::File, &OsStr)> {
     let name = name.ok_or_else(|| refuse("name the directory itself, not `.` or `..`"))?;
     let parent =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    locate(parent)?;
+    if locate(parent).is_err() {
+        locate(path)?;
+        return Err(refuse(
+            "it is a mount point or a symbolic link that leads into kosfs; name the entries inside it",
+        ));
+    }
     let dir = beneath::anchor(parent).map_err(|e| Failure::io("open", parent, &e))?;
     let entry = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW);
     let entry = entry.map_err(|e| Failure::io("remove", path, &e.into()))?;
