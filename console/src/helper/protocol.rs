@@ -69,7 +69,8 @@ impl HelperClient {
         local_end.shutdown(Shutdown::Write)?;
         let mut answer = Vec::new();
         local_end.read_to_end(&mut answer)?;
-        postcard::from_bytes(&answer).map_err(io::Error::other)
+        postcard::from_bytes(&answer)
+            .map_err(|e| io::Error::other(format!("cannot decode the helper's response: {e:?}")))
     }
 }
 
@@ -100,6 +101,7 @@ pub(super) fn serve(
 fn serve_request(mut stream: &UnixStream, answer: &impl Fn(HelperRequest) -> HttpResponse) -> io::Result<()> {
     let mut request = Vec::new();
     stream.take(REQUEST_BYTES_MAX).read_to_end(&mut request)?;
-    let answer = answer(postcard::from_bytes(&request).map_err(io::Error::other)?);
+    let invalid = |e| io::Error::other(format!("cannot decode the request: {e:?}"));
+    let answer = answer(postcard::from_bytes(&request).map_err(invalid)?);
     stream.write_all(&postcard::to_vec(&answer).map_err(io::Error::other)?)
 }

@@ -43,7 +43,8 @@ pub fn query(file: &File, query: FetcherQuery) -> io::Result<UpstreamResponse> {
     let name = format!("{CALL_XATTR}.{}", crate::hex(&postcard::to_vec(&query).map_err(io::Error::other)?));
     let mut value = Vec::with_capacity(MESSAGE_BYTES_MAX);
     with_retries(|| fgetxattr(file, &name, spare_capacity(&mut value)))?;
-    postcard::from_bytes(&value).map_err(io::Error::other)
+    postcard::from_bytes(&value)
+        .map_err(|e| io::Error::other(format!("cannot decode the mount's response: {e:?}")))
 }
 
 /// Returns the error for a response of the wrong kind.

@@ -56,10 +56,8 @@ pub struct PassReport {
 impl PassReport {
     pub fn load(keys_dir: &KeysDir, dir: Ino) -> io::Result<Self> {
         let bytes = keys_dir.read(&StateFile::Report.name(dir))?;
-        bytes.map_or_else(
-            || Ok(Self::default()),
-            |bytes| postcard::from_bytes(&bytes).map_err(io::Error::other),
-        )
+        let invalid = |e| io::Error::other(format!("cannot decode the export's report: {e:?}"));
+        bytes.map_or_else(|| Ok(Self::default()), |bytes| postcard::from_bytes(&bytes).map_err(invalid))
     }
 
     pub fn save(&self, keys_dir: &KeysDir, dir: Ino) -> io::Result<()> {

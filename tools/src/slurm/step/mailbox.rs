@@ -39,7 +39,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         Err(e) if is_gone(&e) => return Ok(None),
         other => other?,
     };
-    let invalid = |e| io::Error::other(format!("cannot decode {}: {e}", path.display()));
+    let invalid = |e| io::Error::other(format!("cannot decode {}: {e:?}", path.display()));
     postcard::from_bytes(&bytes).map(Some).map_err(invalid)
 }
 
