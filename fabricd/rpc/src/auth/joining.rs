@@ -3,34 +3,32 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, mpsc};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rcgen::PublicKeyData;
-use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::auth::allowlist::Allowlist;
 use crate::auth::allowlist::RevocationTarget;
 use crate::auth::authority::{CertificateAuthority, save_credentials};
-use crate::auth::certificate::{ANY_NODE_ID, PeerRole, has_name, is_node, name_of};
+use crate::auth::certificate::{PeerRole, has_name, is_node, name_of};
 use crate::auth::identity::Identity;
 use crate::auth::join_client::round_trip;
 use crate::auth::join_messages::{JoinOutcome, JoinRequest, JoinResponse, PROTOCOL};
 use crate::auth::keys::{self, PeerPublicKey};
+use crate::auth::leader_search::{ELECTION_TIMEOUT, connect_to_leader};
 use crate::auth::pinning::{self, Pin};
 use crate::auth::renewal;
 use crate::auth::revocation;
 use crate::auth::rights::GuestRights;
 use crate::auth::token::{self, ActiveToken, JoinToken, redeem, rejoin_secret, remove_expired};
 use crate::discovery::leader_locator::LeaderLocator;
-use crate::discovery::leader_redirect;
-use crate::limits::{CONNECT_TIMEOUT, FRAME_DEADLINE, NODES_MAX};
+use crate::limits::{FRAME_DEADLINE, NODES_MAX};
 use crate::peer::client::ShardClient;
 use crate::protocol::message::{decode, encode};
 use crate::statedir::access_records;
@@ -38,12 +36,6 @@ use crate::statedir::members::{MemberEntry, MemberList};
 use crate::statedir::tls_files::DIR;
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
-
-/// The timeout for finding the leader through a list of hosts. It allows for slow DNS lookups.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long a request waits for a leader to be elected.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves one request of the join protocol. Calls `on_new_node` if a node was added or changed its address.
 /// A request that changes the membership succeeds only after `commit` has replicated the change.
@@ -286,58 +278,4 @@ pub(crate) fn call_leader(host: &str, state: &Path, request: &JoinRequest) -> Re
             Err(e) => return Err(Error::io("connect", &e)),
         }
     }
-}
-
-/// Contacts all `hosts` in parallel, following redirects, and returns the first TLS connection to the leader.
-fn connect_to_leader(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
-    let (sender, results) = mpsc::channel();
-    let mut left: Vec<_> = hosts.split(',').collect();
-    for host in left.clone() {
-        let (host, config, sender) = (host.to_owned(), Arc::clone(config), sender.clone());
-        let name = name_of(ANY_NODE_ID)?;
-        let visit = move || {
-            let handshake =
-                |host: &str| TlsStream::connect(connect(host)?, &config, name.clone(), FRAME_DEADLINE);
-            let tls = match handshake(&host) {
-                Err(e) if e.kind() == ErrorKind::NotConnected => connect(&host)
-                    .and_then(leader_redirect::query_leader)
-                    .and_then(|leader| handshake(&leader.to_string())),
-                tls => tls,
-            };
-            // The receiver is gone if another thread reached the leader first.
-            drop(sender.send((host, tls)));
-        };
-        thread::Builder::new().name("join".into()).spawn(visit).map_err(|e| Error::io("thread", &e))?;
-    }
-    let until = Instant::now() + SEARCH_TIMEOUT;
-    let mut failed = Vec::new();
-    while !left.is_empty() {
-        match results.recv_timeout(until.saturating_duration_since(Instant::now())) {
-            Ok((_, Ok(tls))) => return Ok(tls),
-            Ok((host, Err(e))) => {
-                left.retain(|other| *other != host);
-                failed.push(Error::io(&host, &e));
-            }
-            Err(_) => failed.extend(left.drain(..).map(|host| Error::io(host, &ErrorKind::TimedOut.into()))),
-        }
-    }
-    match &failed[..] {
-        [one] => Err(one.clone()),
-        several => {
-            let why: Vec<_> = several.iter().map(ToString::to_string).collect();
-            Err(Error::new(Kind::Io, why.join("; ")))
-        }
-    }
-}
-
-/// Connect to the first address of `HOST:PORT` that answers.
-fn connect(host: &str) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(ErrorKind::NotFound, "the host name does not resolve to an address");
-    for addr in host.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT) {
-            Ok(socket) => return Ok(socket),
-            Err(e) => failed = e,
-        }
-    }
-    Err(failed)
 }

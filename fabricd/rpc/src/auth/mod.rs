@@ -1,7 +1,8 @@
 //! Decides which machines may connect.
 //!
 //! - `authority` is the cluster's own certificate authority (CA).
-//! - `token` and `joining` let a new machine exchange a join token for a certificate.
+//! - `token` and `joining` let a new machine exchange a join token for a certificate, and `leader_search` finds the
+//!   leader for it.
 //! - `join_messages` defines the requests for that exchange, and `join_client` sends them.
 //! - `certificate` inspects certificates, and `identity` loads the machine's own.
 //! - `tls` presents the machine's certificate on every later connection.
@@ -21,6 +22,7 @@ mod join_client;
 pub(crate) mod join_messages;
 pub(crate) mod joining;
 mod keys;
+mod leader_search;
 mod node_ids;
 mod pinning;
 pub(crate) mod renewal;
