@@ -144,6 +144,9 @@ fn cache_hits_need_no_daemon_and_are_never_stale() {
 /// Mounts cache a file's attributes under a read lease from the daemon. Creating a hard link does not take a
 /// lease on the file, so it causes no lease conflict. The daemon must therefore revoke the other mounts' read
 /// leases explicitly.
+///
+/// The two threads on one mount can very rarely hit a race in Linux 6.13 and later, which "Cached attributes" in
+/// docs/design/leases.md describes.
 #[test]
 fn polled_link_count_is_never_stale() {
     const LINKS: u64 = 80;
