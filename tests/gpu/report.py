@@ -6,16 +6,18 @@ It starts a temporary node, so it needs root. A check is skipped if the machine 
 
 import argparse
 import array
+import json
 import os
 import platform
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -23,10 +25,10 @@ from probe import has_gpu_torch
 
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parent.parent
-# `make gpu-test` installs pip, hatchling and NumPy for this interpreter.
-SYSTEM_PYTHON = "/usr/bin/python3"
-COMMAND_SECONDS_MAX = 3600
-WAIT_SECONDS_MAX = 300
+COMMAND_SECONDS_MAX = 600
+WAIT_SECONDS_MAX = 120
+# The beginnings of a job's `why` file if no node can run the job.
+UNSCHEDULABLE = re.compile("it needs a GPU, and no node|no node ")
 OUTPUT_CHARACTERS_MAX = 4000
 VECTOR_ADD = """kernel void vector_add(global const float *a, global const float *b, global float *c, int n) {
     int i = get_global_id(0);
@@ -42,6 +44,21 @@ from kosfs import gpu
 tensor = gpu.tensors(sys.argv[1])["x"]
 assert tensor.is_cuda and tensor.data_ptr() % 256 == 0 and (tensor + 1).tolist() == [2, 3], tensor
 assert bytes(torch.from_dlpack(gpu.take(sys.argv[1])).tolist()) == open(sys.argv[1], "rb").read()
+"""
+# Prints the first bytes of a file's copy in GPU memory. With a second argument, it first overwrites those bytes in the
+# copy only, so that a later run can tell the same copy from a reloaded one.
+MARK = """import sys
+from ctypes import byref, c_size_t, c_uint64, create_string_buffer
+from kosfs import gpu
+memory, found = gpu.take(sys.argv[1]), create_string_buffer(4)
+address = c_uint64(memory.pointer)
+if sys.argv[2:]:
+    access = gpu.Access(gpu.DEVICE, 0, gpu.READ_AND_WRITE)
+    gpu.cuda("cuMemSetAccess", address, c_size_t(memory.size), byref(access), c_size_t(1))
+    gpu.cuda("cuMemcpyHtoD_v2", address, sys.argv[2].encode(), c_size_t(4))
+    gpu.synchronize(0)
+gpu.cuda("cuMemcpyDtoH_v2", found, address, c_size_t(4))
+print(found.raw.decode())
 """
 
 
@@ -79,9 +96,12 @@ def require(condition: object, what: str) -> None:
 class Checks:
     """The checks, which share one running node. Each returns details for the report."""
 
-    def __init__(self, kos: Path, mount: Path, kernel_tests: Path | None) -> None:
-        self.kos, self.mount, self.kernel_tests = kos, mount, kernel_tests
+    def __init__(self, kos: Path, mount: Path, options: argparse.Namespace) -> None:
+        self.kos = kos
+        self.mount = mount
+        self.options = options
         self.packages = mount / "mem/python"
+        shutil.copytree(REPOSITORY / "python", self.packages)
         self.node = next((mount / "nodes").iterdir())
         self.job("--", "true")  # The GPUs are listed once the agent runs jobs.
         text = (self.node / "gpus").read_text()
@@ -94,9 +114,16 @@ class Checks:
         return self.mount / "jobs" / run(self.kos, "submit", *words).strip()
 
     def finish(self, job: Path) -> str:
-        """Waits for a job to succeed, and returns its output."""
+        """Waits for a job to succeed, and returns its output. Fails at once if no node can run the job."""
+
+        def has_ended() -> bool:
+            why = (job / "why").read_text()
+            if UNSCHEDULABLE.match(why):
+                raise CheckError(f"job {job.name} cannot start: {why}")
+            return bool(re.match("it is (done|failed|lost)", why))
+
         try:
-            wait_for(f"job {job.name}", lambda: re.match("it is (done|failed|lost)", (job / "why").read_text()))
+            wait_for(f"job {job.name}", has_ended)
         except CheckError:
             run(self.kos, "cancel", job.name)
             raise
@@ -116,7 +143,7 @@ class Checks:
         return text + (driver.read_text() if driver.exists() else "")
 
     def kernel_job(self, language: str, source: str) -> str:
-        """Adds two vectors, with one part for each GPU and at least two parts."""
+        """Writes a job file that adds two vectors, with one part for each GPU and at least two parts."""
         kernel, data, count = self.mount / "kernels" / language, self.mount / "mem" / language, 1 << 16
         kernel.mkdir()
         data.mkdir()
@@ -125,11 +152,11 @@ class Checks:
         (kernel / "k").write_text(source)
         for name in "abc":
             (data / name).write_bytes(array.array("f", range(count)).tobytes())
-        (data / "job.toml").write_text(
+        (self.mount / "jobs" / language).write_text(
             f'kernel = "{language}"\ndevice = "gpu"\non = "gpu={self.vendor}"\nparts = {max(len(self.gpus), 2)}\n'
             f'threads = {count}\nargs = ["{data}/a", "{data}/b", "{data}/c", {count}]\n'
         )
-        self.job(data / "job.toml")
+        self.finish((self.mount / "jobs/by-name" / language).resolve())
         if (data / "c").read_bytes() != array.array("f", range(0, 2 * count, 2)).tobytes():
             raise CheckError("the sums are wrong")
         return ""
@@ -141,10 +168,10 @@ class Checks:
         return self.kernel_job("opencl", VECTOR_ADD)
 
     def kernel_results(self) -> str:
-        require(self.kernel_tests, "the option --kernel-tests")
+        require(self.options.kernel_tests, "the option --kernel-tests")
         cuda = ["compiled::", "gpu::", "opencl::native", "--include-ignored", "--skip", "plain_c"]
         tests = cuda if self.vendor == "nvidia" else ["opencl::"]
-        return run(str(self.kernel_tests), *tests, KOS_DEVICE="gpu", KOS_GPU_VENDOR=self.vendor)
+        return run(self.options.kernel_tests, *tests, KOS_DEVICE="gpu", KOS_GPU_VENDOR=self.vendor)
 
     def shared_gpu(self) -> str:
         script = "echo $CUDA_VISIBLE_DEVICES /dev/dri/*"
@@ -161,6 +188,7 @@ class Checks:
             wait_for("the job to lack a GPU", lambda: "no node" in (job / "why").read_text())
         finally:
             (self.node / "ctl").write_text(f"undrain-gpu {self.gpus[0]}")
+        wait_for("the GPU to return", lambda: not UNSCHEDULABLE.match((job / "why").read_text()))
         return self.finish(job)
 
     def cuda_in_sandboxes(self) -> str:
@@ -172,9 +200,10 @@ class Checks:
 
     def driver_in_image(self) -> str:
         require(self.vendor == "nvidia", "an NVIDIA GPU")
-        require(Path("/usr/bin/nvidia-smi").exists(), "/usr/bin/nvidia-smi")
+        program = shutil.which("nvidia-smi") or ""
+        require(program, "nvidia-smi")
         image = self.mount / "mem/image"
-        libraries = re.findall(r"(/\S+) \(0x", run("ldd", "/bin/sh", "/usr/bin/nvidia-smi"))
+        libraries = re.findall(r"(/\S+) \(0x", run("ldd", "/bin/sh", program))
         for file in ["/bin/sh", *libraries]:
             run("install", "-D", file, f"{image}{file}")
         listed = self.job("--gpus=1", f"--image={image}", "--", "/bin/sh", "-c", "nvidia-smi -L")
@@ -190,13 +219,41 @@ class Checks:
 
     def python_package(self) -> str:
         """Builds and installs the package, and runs GPU jobs through it."""
-        options = ["--no-index", "--no-build-isolation", f"--target={self.packages}"]
-        run(SYSTEM_PYTHON, "-m", "pip", "install", *options, REPOSITORY)
-        vendors = run(SYSTEM_PYTHON, "-c", PACKAGE, PYTHONPATH=str(self.packages)).split()
+        python, target = self.options.package_python, self.mount / "mem/installed"
+        run(python, "-m", "pip", "install", "--no-index", "--no-build-isolation", f"--target={target}", REPOSITORY)
+        vendors = run(python, "-c", PACKAGE, PYTHONPATH=str(target)).split()
         if vendors != [self.vendor] * 2:
             raise CheckError(f"the jobs got these GPUs: {vendors}")
-        example = shutil.copy(REPOSITORY / "examples/python/matmul.py", self.packages)
-        return run(SYSTEM_PYTHON, example, "--size=300", "--blocks=4")
+        example = shutil.copy(REPOSITORY / "examples/python/matmul.py", target)
+        return run(python, example, "--size=300", "--blocks=4")
+
+    def file_stays_in_gpu_memory(self) -> str:
+        """Marks a file's copy in GPU memory, and finds the mark after each event that the copy must survive."""
+        require(self.vendor == "nvidia", "an NVIDIA GPU")
+        run(self.kos, "up", "--web=off", "--tier-gpu=64M")
+        file = self.mount / "mem/resident"
+        file.write_bytes(b"file" * (1 << 20))
+        os.setxattr(file, "user.kos.seal", b"1")
+
+        def expect(text: str, when: str, *mark: str) -> None:
+            found = run(sys.executable, "-c", MARK, file, *mark, PYTHONPATH=str(self.packages)).strip()
+            if found != text:
+                raise CheckError(f"{when}, the copy in GPU memory begins with {found!r} instead of {text!r}")
+
+        def daemon() -> int:
+            return int(json.loads((self.mount.parent / "state/run.json").read_text())["pid"])
+
+        expect("file", "after the first load")
+        expect("mark", "after marking it", "mark")
+        time.sleep(2)  # The driver frees an ended program's memory in the background.
+        expect("mark", "after its program ended")
+        killed = daemon()
+        os.kill(killed, signal.SIGKILL)
+        wait_for("the next daemon", lambda: daemon() != killed)
+        expect("mark", "after kill -9 of the daemon")
+        run(self.kos, "upgrade")
+        expect("mark", "after kos upgrade")
+        return ""
 
     def python_tensors(self) -> str:
         require(self.vendor == "nvidia", "an NVIDIA GPU")
@@ -236,9 +293,8 @@ class Checks:
             raise CheckError(summary)
         return summary
 
-    def run_all(self) -> list[tuple[str, str, str]]:
-        """Returns the name, verdict and details of each check."""
-        results = []
+    def run_all(self) -> Iterator[tuple[str, str, str]]:
+        """Yields the name, verdict and details of each check."""
         for check in (
             self.hardware,
             self.cuda_in_sandboxes,
@@ -254,16 +310,30 @@ class Checks:
             self.python_tensors,
             self.rdma_in_job,
             self.all_reduce,
+            self.file_stays_in_gpu_memory,
         ):
             name = check.__name__.replace("_", " ")
-            print(f"checking: {name}", flush=True)
             try:
-                results.append((name, "passed", check()))
+                yield name, "passed", check()
             except UnavailableError as error:
-                results.append((name, "skipped", str(error)))
+                yield name, "skipped", str(error)
             except (CheckError, OSError, ValueError, LookupError, subprocess.TimeoutExpired) as error:
-                results.append((name, "FAILED", str(error)))
-        return results
+                yield name, "FAILED", str(error)
+
+
+def results(kos: Path, options: argparse.Namespace) -> Iterator[tuple[str, str, str]]:
+    """Runs the checks on a temporary node."""
+    root = Path(tempfile.mkdtemp(prefix="kosfs-gpu-"))
+    os.environ.update(KOS_CONFIG=os.devnull, KOS_STATE=str(root / "state"), KOS_MOUNT=str(root / "kos"))
+    try:
+        run(kos, "up", "--tier-ram=256M", "--web=off", f"--gpu-vendor={options.vendor}")
+        try:
+            yield from Checks(kos, root / "kos", options).run_all()
+        finally:
+            run(kos, "down")
+            shutil.rmtree(root)
+    except CheckError as error:
+        yield "temporary node", "FAILED", str(error)
 
 
 def main() -> int:
@@ -271,24 +341,21 @@ def main() -> int:
     parser.add_argument("binaries", type=Path, help="the directory that contains kos")
     parser.add_argument("--vendor", default="auto", help="the value for kos up --gpu-vendor")
     parser.add_argument("--kernel-tests", type=Path, help="the executable of the integration tests of kos-kernel")
+    parser.add_argument("--package-python", default="/usr/bin/python3", help="a Python with pip, hatchling and NumPy")
     parser.add_argument("--output", type=Path, default=Path("gpu-report.txt"))
-    args = parser.parse_args()
-    kos, root = args.binaries.resolve() / "kos", Path(tempfile.mkdtemp(prefix="kosfs-gpu-"))
-    os.environ.update(KOS_CONFIG=os.devnull, KOS_STATE=str(root / "state"), KOS_MOUNT=str(root / "kos"))
-    try:
-        run(kos, "up", "--tier-ram=256M", "--web=off", f"--gpu-vendor={args.vendor}")
-        try:
-            results = Checks(kos, root / "kos", args.kernel_tests).run_all()
-        finally:
-            run(kos, "down")
-            shutil.rmtree(root)
-    except CheckError as error:
-        results = [("temporary node", "FAILED", str(error))]
-    summary = "".join(f"{verdict:8} {name}\n" for name, verdict, _ in results)
-    details = "".join(f"\n== {name}\n{text.strip()[-OUTPUT_CHARACTERS_MAX:]}\n" for name, _, text in results if text)
-    args.output.write_text(f"{run(kos, '--version')}{platform.platform()}\n\n{summary}{details}")
-    print(f"\n{summary}\nThe details are in {args.output}. Please read that file, and send it to the kosfs developers.")
-    return int(any(verdict == "FAILED" for _, verdict, _ in results))
+    options = parser.parse_args()
+    kos = options.binaries.resolve() / "kos"
+    has_failed = False
+    # Each verdict is written at once, so that an interrupted run still leaves a report.
+    with options.output.open("w", buffering=1) as report:
+        report.write(f"{run(kos, '--version')}{platform.platform()}\n")
+        for name, verdict, text in results(kos, options):
+            details = text.strip()[-OUTPUT_CHARACTERS_MAX:]
+            report.write(f"\n== {name}: {verdict}\n{details}\n")
+            print(f"{verdict:8} {name}" + (f": {details}" if verdict != "passed" else ""), flush=True)
+            has_failed |= verdict == "FAILED"
+    print(f"\nThe details are in {options.output}. Please read that file, and send it to the kosfs developers.")
+    return int(has_failed)
 
 
 if __name__ == "__main__":
