@@ -3,13 +3,14 @@
 
 use std::cmp::Reverse;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::Task;
-use crate::gpu_memory::{GpuMemoryStatus, VARIABLE, status};
+use crate::gpu_memory::{self, GpuMemoryStatus, VARIABLE, status};
 use crate::launch::SandboxConfig;
 
 /// The device nodes that CUDA needs in addition to `/dev/nvidia<N>`.
@@ -19,6 +20,9 @@ const CONTROL_DEVICES: [&str; 4] =
 /// The timeout for querying the GPU memory service. It is short, because the query blocks the launcher for
 /// all jobs.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the launcher waits for the service to evict files. After that time, the eviction continues while the
+/// job starts.
+const VACATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The directory of the device files of AMD's and Intel's GPUs, which Linux calls render nodes.
 pub(crate) const RENDER_DIR: &str = "/dev/dri";
@@ -106,13 +110,8 @@ pub(crate) fn assign(task: &mut Task, running: &[&Task], sandbox_config: &Sandbo
     if task.gpus.len() > wanted
         && let Some(resident) = memory.as_deref().and_then(|socket| status(socket, STATUS_TIMEOUT).ok())
     {
-        let names: Vec<_> = input_paths(task)
-            .filter_map(|path| sandbox_config.relative_path(path).ok())
-            .map(Path::to_owned)
-            .collect();
-        let is_named = |name: &Path| {
-            sandbox_config.relative_path(name).is_ok_and(|name| names.iter().any(|own| own == name))
-        };
+        let inputs = input_paths(task, sandbox_config);
+        let is_named = |name: &Path| inputs.iter().any(|input| name.starts_with(input));
         task.gpus.sort_by_cached_key(|gpu| Reverse(resident_bytes(gpu, &resident, is_named)));
     }
     task.gpus.truncate(wanted);
@@ -133,10 +132,48 @@ pub(crate) fn assign(task: &mut Task, running: &[&Task], sandbox_config: &Sandbo
     Ok(())
 }
 
-/// Returns the paths that a task is likely to read. These are the paths in its `reads` setting and its
-/// command-line arguments. Arguments are included because compute kernels receive their files that way.
-fn input_paths(task: &Task) -> impl Iterator<Item = &Path> {
-    task.argv.iter().map(Path::new).chain(task.reads.iter().map(PathBuf::as_path))
+/// Frees the memory that other programs' cached files take on the GPUs that a task has to itself.
+pub(crate) fn vacate(task: &Task, sandbox_config: &SandboxConfig) {
+    for_each_whole_gpu(task, sandbox_config, |socket, minor| {
+        gpu_memory::vacate(socket, minor, &input_paths(task, sandbox_config), VACATE_TIMEOUT)
+    });
+}
+
+/// Keeps preloaded files off the GPUs that a task has to itself, until the task's top process exits.
+pub(crate) fn reserve(task: &Task, pidfd: BorrowedFd<'_>, sandbox_config: &SandboxConfig) {
+    for_each_whole_gpu(task, sandbox_config, |socket, minor| {
+        gpu_memory::reserve(socket, minor, pidfd, STATUS_TIMEOUT)
+    });
+}
+
+/// Sends a request about each GPU to the GPU memory service. A failure does not prevent the task from starting.
+fn for_each_whole_gpu(
+    task: &Task,
+    sandbox_config: &SandboxConfig,
+    request: impl Fn(&Path, u32) -> io::Result<()>,
+) {
+    if task.gpu_share.is_some() || task.gpus.first().is_none_or(|gpu| gpu.vendor != GpuVendor::Nvidia) {
+        return;
+    }
+    let Some(socket) = sandbox_config.gpu_memory() else { return };
+    if let Err(e) = task.gpus.iter().try_for_each(|gpu| request(&socket, gpu.minor)) {
+        kos_types::log!("kos-kernels: cached files may take GPU memory from job {}: {e}", task.attempt.job);
+    }
+}
+
+/// Returns the files and directories that a task is likely to read, below both the mount point and `/kos`. These
+/// are the paths in its `reads` setting and its command-line arguments. Arguments are included because compute
+/// kernels receive their files that way.
+fn input_paths(task: &Task, sandbox_config: &SandboxConfig) -> Vec<PathBuf> {
+    let arguments = task.argv.iter().map(|argument| {
+        argument
+            .strip_prefix('-')
+            .and_then(|option| option.split_once('='))
+            .map_or(&**argument, |(_, value)| value)
+    });
+    let paths = arguments.map(Path::new).chain(task.reads.iter().map(PathBuf::as_path));
+    let relative = paths.filter_map(|path| sandbox_config.relative_path(path).ok());
+    relative.flat_map(|path| [sandbox_config.mount.join(path), Path::new("/kos").join(path)]).collect()
 }
 
 /// Returns the total size of the files that are resident on `gpu` and match the predicate.

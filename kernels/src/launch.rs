@@ -284,7 +284,10 @@ impl Launcher {
         if let Some((_, value)) = task.env.iter_mut().find(|(name, _)| name == crate::MISSING_FEATURES) {
             value.clone_from(&self.sandboxes.config().missing);
         }
-        self.sandboxes.start(task)
+        gpus::vacate(task, self.sandboxes.config());
+        let process = self.sandboxes.start(task)?;
+        gpus::reserve(task, process.pidfd.as_fd(), self.sandboxes.config());
+        Ok(process)
     }
 
     /// Kills an attempt's remaining processes, reaps its top process, and returns its exit status and
@@ -349,7 +352,8 @@ fn renew(timer: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
     Ok(())
 }
 
-fn is_readable(fd: BorrowedFd<'_>) -> bool {
+/// Returns whether `fd` is readable now. A pidfd is readable once its process has exited.
+pub(crate) fn is_readable(fd: BorrowedFd<'_>) -> bool {
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
 }

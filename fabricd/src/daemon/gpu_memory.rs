@@ -85,12 +85,13 @@ fn serve(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
     }
     let drained = gpus::drained(&args.state)?;
     let drained: Vec<_> = gpus.iter().map(|gpu| gpu.minor).filter(|minor| drained.contains(minor)).collect();
-    listener.serve(gpus, args.tier_gpu).map_err(&failed)?;
+    let service = listener.serve(gpus, args.tier_gpu).map_err(&failed)?;
     for minor in drained {
         gpus::drain(&args.state, minor, true)?;
     }
     // Wait for a signal. `recv` cannot fail, because the thread that forwards signals keeps its end of the
     // channel open.
     _ = ended.recv();
+    service.finish_checkpoints();
     listener.close().map_err(&failed)
 }

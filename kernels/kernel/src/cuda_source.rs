@@ -24,6 +24,14 @@ pub(crate) const WARP_INTRINSICS: [&str; 8] = [
     "__reduce_",
 ];
 
+/// The kind of device for which CUDA source is compiled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CudaTarget {
+    Cpu,
+    OpenCl,
+    Nvidia,
+}
+
 /// Rewrites `#include` lines for a compiler that has only the C standard headers.
 pub(crate) fn rewrite_includes(text: &str) -> String {
     let known = |line: &str| {
@@ -40,7 +48,8 @@ pub(crate) fn rewrite_includes(text: &str) -> String {
 
 /// Searches CUDA source for unsupported constructs, which would compute wrong results. Returns a message
 /// about the first one, formatted like a compiler error. Returns `None` if there are none.
-pub(crate) fn find_unsupported(file: &str, text: &str, has_warps: bool) -> Option<String> {
+pub(crate) fn find_unsupported(file: &str, text: &str, target: CudaTarget) -> Option<String> {
+    let has_warps = target != CudaTarget::Cpu;
     // Leave unbalanced brackets for the compiler to report.
     let tokens = CppTokens::tokenize(text)?;
     let has_shared = tokens.find(0..tokens.len(), "__shared__").is_some();
@@ -49,9 +58,10 @@ pub(crate) fn find_unsupported(file: &str, text: &str, has_warps: bool) -> Optio
             "the variable has no initializer, and no host program can set it: initialize it here, or make \
              it an argument",
         ),
-        "extern" if tokens.get(at + 1) == "__shared__" => {
-            Some("dynamic shared memory is not supported: declare the array with a fixed size")
-        }
+        "extern" if tokens.get(at + 1) == "__shared__" && target != CudaTarget::Nvidia => Some(
+            "only NVIDIA's GPUs have dynamic shared memory: run the kernel on one, or declare the array with a \
+             fixed size",
+        ),
         "volatile" if has_shared && !has_warps => Some(
             "together with __shared__, this relies on warps, and CPUs have no warps: set device = \"gpu\", \
              or remove volatile and synchronize with __syncthreads()",
@@ -62,13 +72,18 @@ pub(crate) fn find_unsupported(file: &str, text: &str, has_warps: bool) -> Optio
         _ => None,
     };
     let (at, why) = (0..tokens.len()).find_map(|at| Some((at, why(at)?)))?;
-    Some(format!("{file}:{}: error: {}: {why}\n", line(&text[..tokens.start(at)]), tokens.get(at)))
+    let (file, line) = position(file, &text[..tokens.start(at)]);
+    Some(format!("{file}:{line}: error: {}: {why}\n", tokens.get(at)))
 }
 
-/// Returns the source line number at the end of `text`, taking the preprocessor's line markers into account.
-fn line(text: &str) -> usize {
-    let counted = |line: &str| line.strip_prefix("# ")?.split(' ').next()?.parse::<usize>().ok();
-    text.split('\n').fold(0, |at, line| counted(line).map_or(at + 1, |next| next - 1))
+/// Returns the file name and line number at the end of `text`, which begins in `file` and may contain line markers.
+pub(crate) fn position<'a>(file: &'a str, text: &'a str) -> (&'a str, usize) {
+    let marker = |line: &'a str| {
+        let (number, rest) =
+            line.strip_prefix("# ").or_else(|| line.strip_prefix("#line "))?.split_once(" \"")?;
+        Some((rest.rsplit_once('"')?.0, number.parse::<usize>().ok()?.saturating_sub(1)))
+    };
+    text.split('\n').fold((file, 0), |(file, number), line| marker(line).unwrap_or((file, number + 1)))
 }
 
 #[cfg(test)]
@@ -77,23 +92,29 @@ mod tests {
 
     #[test]
     fn unsupported_construct_is_reported_with_line_number() {
-        let error = |text: &str, has_warps| find_unsupported("k.cu", text, has_warps).unwrap_or_default();
+        let error = |text: &str, target| find_unsupported("k.cu", text, target).unwrap_or_default();
         let constant = "// __constant__ float no;\n__constant__ float SOME[2] = {1, 2}, HALF{0.5f};\n__constant__ float c[3];\n";
-        for has_warps in [false, true] {
+        for target in [CudaTarget::Cpu, CudaTarget::OpenCl, CudaTarget::Nvidia] {
             assert!(
-                error(constant, has_warps)
+                error(constant, target)
                     .starts_with("k.cu:3: error: __constant__: the variable has no initializer"),
                 "{constant}"
             );
-            assert!(error("/* a\n\n */ extern __shared__ float s[];", has_warps).starts_with("k.cu:3: "));
+            let dynamic = error("#line 7 \"a.h\"\n/* a\n\n */ extern __shared__ float s[];", target);
+            assert_eq!(dynamic.starts_with("a.h:9: "), target != CudaTarget::Nvidia, "{dynamic}");
         }
         let sum = "__shared__ float s[64];\n# 40 \"k.cu\"\nvoid sum(volatile float *s) { s[0] += s[32]; }";
-        assert!(error(sum, false).starts_with("k.cu:40: error: volatile: "));
-        assert_eq!(error(sum, true), "");
+        assert!(error(sum, CudaTarget::Cpu).starts_with("k.cu:40: error: volatile: "));
+        assert_eq!(error(sum, CudaTarget::Nvidia), "");
         assert!(
-            error("x = __shfl_down_sync(-1, x, 1);", false).contains("__shfl_down_sync: CPUs have no warps")
+            error("x = __shfl_down_sync(-1, x, 1);", CudaTarget::Cpu)
+                .contains("__shfl_down_sync: CPUs have no warps")
         );
-        assert_eq!(error("void wait(volatile int *x) { while (*x) {} }", false), "", "no shared memory");
+        assert_eq!(
+            error("void wait(volatile int *x) { while (*x) {} }", CudaTarget::Cpu),
+            "",
+            "no shared memory"
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! The main modules are:
 //! - `values` parses the arguments and maps their files.
 //! - `builtin` contains the built-in kernels.
-//! - `registry`, `manifest` and `signers` load and verify all other kernels from `/kos/kernels`.
+//! - `registry`, `manifest`, `headers` and `signers` load and verify all other kernels from `/kos/kernels`.
 //! - `cpu`, `gpu` (CUDA), `opencl` and `wasm` are the backends that run kernels.
 //! - `partition` divides a kernel's grid of blocks among the tasks of a job.
 
@@ -17,6 +17,7 @@ mod cuda_source;
 mod device;
 mod faults;
 mod gpu;
+mod headers;
 mod manifest;
 mod opencl;
 mod partition;
@@ -36,7 +37,8 @@ use values::KernelArguments;
 ///
 /// - `NAME GRID BLOCK ARGUMENT…` runs a kernel. Dimensions are written as `4096,1,1`, and `-` means no grid.
 /// - `--wasi MODULE ARGUMENT…` runs a WebAssembly program.
-/// - `--gpu-memory` serves one request from the GPU memory service.
+/// - `--gpu-helper` serves the requests of the GPU memory service.
+/// - `--gpu-memory` serves one request from the service of release 0.4.0, which keeps running after an upgrade.
 /// - `--opencl-cpu` prints the name of the OpenCL device that runs on the machine's processors.
 /// - Without arguments, it lists the available kernels.
 ///
@@ -47,7 +49,8 @@ fn main() -> ExitCode {
     let done = match &args[..] {
         [] => registry::list().map(|()| ExitCode::SUCCESS),
         [first, args @ ..] if first == "--wasi" => wasm::run_program(args),
-        [only] if only == "--gpu-memory" => gpu::move_memory().map(|()| ExitCode::SUCCESS),
+        [only] if only == "--gpu-helper" => gpu::serve_requests().map(|()| ExitCode::SUCCESS),
+        [only] if only == "--gpu-memory" => gpu::serve_one_request().map(|()| ExitCode::SUCCESS),
         [only] if only == "--opencl-cpu" => opencl::print_cpu_device().map(|()| ExitCode::SUCCESS),
         args => KernelLaunch::parse(args).and_then(|launch| launch.run()).map(|()| ExitCode::SUCCESS),
     };
@@ -61,7 +64,7 @@ fn main() -> ExitCode {
 }
 
 /// The parameters of one kernel launch.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct KernelLaunch {
     /// The name of a built-in kernel, or of a directory in the registry.
     name: String,
@@ -105,24 +108,35 @@ impl KernelLaunch {
     /// Runs the kernel and flushes its output files.
     fn run(&self) -> Result<(), KernelError> {
         if let Some(kernel) = builtin::find(&self.name) {
-            // Built-in kernels run only on CPUs. This call rejects a job that requires a GPU.
-            device::is_gpu(device::DevicePreference::from_env()?, false, false)?;
-            wasm::refuse_fuel()?;
-            if self.part.is_some() {
-                return Err(KernelError::new("a built-in kernel cannot be split: remove `parts`"));
-            }
-            let values = KernelArguments::of(&kernel.parameters, &self.arguments)?;
-            (kernel.run)(&values)?;
-            return values.sync();
+            return self.run_built_in(&kernel);
         }
         let kernel = registry::resolve_for_job(&self.name)?;
-        let values = KernelArguments::of(&kernel.manifest.arguments, &self.arguments)?;
+        self.run_compiled(&kernel, &KernelArguments::of(&kernel.manifest.arguments, &self.arguments)?)
+    }
+
+    /// Runs a built-in kernel. It uses a GPU only if the job requires that.
+    fn run_built_in(&self, kernel: &builtin::BuiltinKernel) -> Result<(), KernelError> {
+        let is_gpu = device::is_gpu(device::DevicePreference::from_env()?, false, kernel.for_gpu.is_some())?;
+        wasm::refuse_fuel()?;
+        if self.part.is_some() {
+            return Err(KernelError::new("a built-in kernel cannot be split: remove `parts`"));
+        }
+        let values = KernelArguments::of(&kernel.parameters, &self.arguments)?;
+        if let Some(for_gpu) = kernel.for_gpu.filter(|_| is_gpu) {
+            let builtin::GpuVersion { kernel, grid, block } = for_gpu(&values)?;
+            return Self { grid: Some(grid), block, ..self.clone() }.run_compiled(&kernel, &values);
+        }
+        (kernel.run)(&values)?;
+        values.sync()
+    }
+
+    fn run_compiled(&self, kernel: &RegistryKernel, values: &KernelArguments) -> Result<(), KernelError> {
         let has_run = match device::opencl_vendor(&kernel.manifest.source)? {
-            Some(vendor) => opencl::run(&vendor, self, &kernel, &values)?,
-            None => gpu::run(self, &kernel, &values)?,
+            Some(vendor) => opencl::run(&vendor, self, kernel, values)?,
+            None => gpu::run(self, kernel, values)?,
         };
         if !has_run {
-            cpu::run(self, &kernel, &values)?;
+            cpu::run(self, kernel, values)?;
         }
         values.sync()
     }

@@ -104,8 +104,15 @@ pub(crate) struct Manifest {
     /// An axis along which the grid may be split among tasks. Blocks with different indices on this axis must
     /// write to disjoint ranges.
     pub(crate) split: Option<Axis>,
+    /// The size of each block's dynamic shared memory on NVIDIA's GPUs.
+    pub(crate) shared_bytes: Option<u32>,
     #[serde(default, rename = "args")]
     pub(crate) arguments: Vec<Parameter>,
+}
+
+/// Returns whether a kernel's file may have this name. Names appear unescaped in the signed list of checksums.
+pub(crate) fn is_file_name(file: &str) -> bool {
+    !file.is_empty() && !file.contains(|c: char| c.is_control() || "/\\".contains(c))
 }
 
 impl Manifest {
@@ -123,10 +130,7 @@ impl Manifest {
         if !is_word(&manifest.entry) {
             return Err(format!("entry = {:?}: expected a function name", manifest.entry));
         }
-        // Restrict file names, because they appear unescaped in the signed list of checksums.
-        let is_name =
-            |file: &str| !file.is_empty() && !file.contains(|c: char| c.is_control() || "/\\".contains(c));
-        if let Some(file) = manifest.source.files().find(|file| !is_name(file)) {
+        if let Some(file) = manifest.source.files().find(|file| !is_file_name(file)) {
             return Err(format!(
                 "source {file:?}: expected the name of a file in the same directory as kernel.toml"
             ));

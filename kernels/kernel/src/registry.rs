@@ -15,13 +15,15 @@ use rustix::process::geteuid;
 use ssh_key::HashAlg;
 
 use crate::cpu::cache;
-use crate::manifest::Manifest;
-use crate::{KernelError, builtin, signers};
+use crate::manifest::{Manifest, is_file_name};
+use crate::{KernelError, builtin, headers, signers};
 
 const MANIFEST: &str = "kernel.toml";
 const SIGNATURE: &str = "kernel.sig";
 /// The size limit for each of a kernel's files. It is generous for both source files and compiled modules.
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The limit on a kernel's sources and headers.
+const FILES_MAX: usize = 64;
 /// The number of versions of each kernel that are archived per user.
 const VERSIONS_MAX: usize = 16;
 /// The number of hexadecimal digits in a version hash, enough to make accidental collisions negligible.
@@ -32,7 +34,7 @@ pub(crate) struct RegistryKernel {
     /// The directory from which the files were read.
     pub(crate) dir: PathBuf,
     pub(crate) manifest: Manifest,
-    /// The name and contents of each file: `kernel.toml` first, then the sources sorted by name.
+    /// The name and contents of each file: `kernel.toml` first, then the sources and headers sorted by name.
     files: Vec<(String, Vec<u8>)>,
     signature: Option<Vec<u8>>,
 }
@@ -163,16 +165,44 @@ impl RegistryKernel {
         };
         let manifest =
             Manifest::parse(name, &String::from_utf8_lossy(&text)).map_err(|why| error(MANIFEST, &why))?;
-        let sources: BTreeMap<_, _> = manifest
-            .source
-            .files()
-            .map(|file| {
-                Ok((file.to_owned(), read(file)?.ok_or_else(|| error(file, &"the file does not exist"))?))
-            })
-            .collect::<Result<_, KernelError>>()?;
+        let mut sources = BTreeMap::new();
+        let mut unread: Vec<_> = manifest.source.files().map(str::to_owned).collect();
+        while let Some(file) = unread.pop() {
+            if sources.contains_key(&file) {
+                continue;
+            }
+            match read(&file)? {
+                Some(bytes) => {
+                    let text = String::from_utf8_lossy(&bytes);
+                    unread.extend(
+                        headers::included(&text).filter(|name| is_file_name(name)).map(str::to_owned),
+                    );
+                    sources.insert(file, bytes);
+                }
+                None if manifest.source.files().any(|source| source == file) => {
+                    return Err(error(&file, &"the file does not exist"));
+                }
+                // The compiler may have a header of this name.
+                None => {}
+            }
+            if sources.len() > FILES_MAX {
+                return Err(error(
+                    MANIFEST,
+                    &format!("the kernel has more than {FILES_MAX} sources and headers"),
+                ));
+            }
+        }
         let files = [(MANIFEST.to_owned(), text)].into_iter().chain(sources).collect();
         let signature = read(SIGNATURE)?;
         Ok(Self { dir, manifest, files, signature })
+    }
+
+    /// Creates a kernel from the text of the one source file that `manifest` names.
+    pub(crate) fn built_in(manifest: Manifest, text: String) -> Self {
+        let files =
+            manifest.source.files().map(|file| (file.to_owned(), text.clone().into_bytes())).collect();
+        // The directory does not exist, so the compiler's messages go only to standard error.
+        Self { dir: PathBuf::new(), manifest, files, signature: None }
     }
 
     /// Returns the contents that a source file had when the kernel was read.
@@ -180,9 +210,12 @@ impl RegistryKernel {
         self.files.iter().find(|(name, _)| name == file).map_or(&[], |(_, bytes)| bytes)
     }
 
-    /// Returns a source file as text. Fails if it is not valid UTF-8.
-    pub(crate) fn text(&self, file: &str) -> Result<&str, KernelError> {
-        std::str::from_utf8(self.bytes(file)).map_err(|e| KernelError::new(format!("{file}: {e}")))
+    /// Returns the text of a source file, with the kernel's own headers inserted.
+    pub(crate) fn text(&self, file: &str) -> Result<String, KernelError> {
+        let texts: BTreeMap<_, _> =
+            self.files.iter().map(|(name, bytes)| (name.as_str(), String::from_utf8_lossy(bytes))).collect();
+        headers::expand(file, &|name| texts.get(name).map(|text| &**text))
+            .map_err(|why| KernelError::new(format!("{file}: {why}")))
     }
 
     /// Returns the equivalent of `sha256sum kernel.toml SOURCE…`. Signatures cover this text, so that users

@@ -1,9 +1,9 @@
 //! The node's client for the GPU memory service. Every request has a timeout.
 
 use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::AsFd;
-use std::path::Path;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use kos_types::Ino;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
-use super::packet::{Packet, receive, send};
+use super::packet::{Packet, attachment, read_attachment, receive, send};
 use super::socket_path::{short_path, socket};
 use super::{PRELOADS_MAX, RESPONSE_TIMEOUT, STACK_BYTES};
 
@@ -36,7 +36,7 @@ pub struct GpuMemoryStatus {
 pub struct GpuResidentFile {
     /// The size of the file's GPU allocation.
     pub bytes: u64,
-    /// The user ID of the file's owner.
+    /// The user to whom this copy of the file belongs.
     pub owner: u32,
     /// The number of client connections that are using the file.
     pub programs: usize,
@@ -44,14 +44,14 @@ pub struct GpuResidentFile {
     pub name: String,
 }
 
-fn exchange(socket: &Path, request: &str, limit: Duration) -> io::Result<Packet> {
+fn exchange(socket: &Path, request: &str, files: &[BorrowedFd<'_>], limit: Duration) -> io::Result<Packet> {
     let connection = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     for direction in [Timeout::Recv, Timeout::Send] {
         set_socket_timeout(&connection, direction, Some(limit))?;
     }
     let dir = File::open(socket.parent().unwrap_or(socket))?;
     connect(&connection, &SocketAddrUnix::new(short_path(&dir, socket))?)?;
-    send(connection.as_fd(), request, &[])?;
+    send(connection.as_fd(), request, files)?;
     let response = receive(connection.as_fd())?;
     let response = response.ok_or_else(|| io::Error::other("the GPU memory service has stopped"))?;
     match response.text.strip_prefix("error ") {
@@ -66,7 +66,26 @@ fn exchange(socket: &Path, request: &str, limit: Duration) -> io::Result<Packet>
 /// # Errors
 /// Fails if the service is unreachable or rejects the request.
 pub fn send_command(socket: &Path, request: &str) -> io::Result<()> {
-    exchange(socket, request, RESPONSE_TIMEOUT).map(drop)
+    exchange(socket, request, &[], RESPONSE_TIMEOUT).map(drop)
+}
+
+/// Evicts the unused files from a GPU, except those at or below the paths in `inputs`.
+pub(crate) fn vacate(socket: &Path, minor: u32, inputs: &[PathBuf], limit: Duration) -> io::Result<()> {
+    let inputs = attachment(&serde_json::to_string(inputs)?)?;
+    exchange(socket, &format!("vacate {minor}"), &[inputs.as_fd()], limit).map(drop)
+}
+
+/// Stops preloading files into a GPU until the process with this pidfd has exited.
+pub(crate) fn reserve(socket: &Path, minor: u32, pidfd: BorrowedFd<'_>, limit: Duration) -> io::Result<()> {
+    exchange(socket, &format!("reserve {minor}"), &[pidfd], limit).map(drop)
+}
+
+/// Returns the number of checkpoints that the service is storing.
+///
+/// # Errors
+/// Fails if the service does not respond.
+pub fn pending_checkpoints(socket: &Path) -> io::Result<usize> {
+    exchange(socket, "checkpoints", &[], RESPONSE_TIMEOUT)?.text.parse().map_err(io::Error::other)
 }
 
 /// Starts a thread that preloads files into GPU memory, and returns the thread's queue. The mount queues a
@@ -100,16 +119,13 @@ pub fn spawn_preloader(state: &Path, mount: &Path) -> io::Result<SyncSender<Ino>
 /// # Errors
 /// Fails if the service does not respond within `limit`.
 pub fn status(socket: &Path, limit: Duration) -> io::Result<Vec<GpuMemoryStatus>> {
-    let response = exchange(socket, "status", limit)?;
+    let response = exchange(socket, "status", &[], limit)?;
     let file = response
         .files
         .into_iter()
         .next()
         .ok_or_else(|| io::Error::other("the GPU memory service sent no status"))?;
-    let mut text = String::new();
-    let mut file = File::from(file);
-    io::Seek::rewind(&mut file)?;
-    file.read_to_string(&mut text)?;
+    let text = read_attachment(file)?;
     parse(&text)
         .ok_or_else(|| io::Error::other(format!("invalid status from the GPU memory service: {text:?}")))
 }

@@ -5,14 +5,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::FileExt as _;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::mounts::{self, MountEntry};
-use rustix::fs::{AtFlags, OFlags, StatxFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr, statx};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr, statx};
 use rustix::io::Errno;
 
 use super::table::{AllocationSpec, LocalFileId, SealedVersion};
@@ -24,8 +23,6 @@ const NAME_MAX: usize = 512;
 /// immutable) until then.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
-/// The alignment of `cudaMalloc`, on which GPU libraries rely.
-const TENSOR_ALIGNMENT: u64 = 256;
 
 /// A kosfs file that a client has sent, verified to be open in the required access mode.
 #[derive(Debug)]
@@ -50,9 +47,7 @@ impl ClientFile {
             let access = if writes { "writing" } else { "reading" };
             return Err(io::Error::other(format!("the file must be open for {access}")));
         }
-        // Use only cached attributes, so that an untrusted filesystem receives no request.
-        let cached = statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
-        let device = (cached.stx_dev_major, cached.stx_dev_minor);
+        let device = local_file_id(&file)?.device;
         if !is_own_mount(&mounts::all()?, device, rustix::process::geteuid().as_raw()) {
             return Err(io::Error::other("the file is not on kosfs"));
         }
@@ -75,32 +70,43 @@ impl ClientFile {
         Self::inspect(self.file.try_clone()?, self.id.device)
     }
 
-    /// Describes the GPU allocation to request for this file.
-    pub(super) fn allocation_spec(&self, version: Option<SealedVersion>, size: u64) -> AllocationSpec {
+    /// Describes a GPU allocation for this file that belongs to `user`. Root uses the owner's allocation.
+    pub(super) fn allocation_spec(
+        &self,
+        user: u32,
+        version: Option<SealedVersion>,
+        size: u64,
+    ) -> AllocationSpec {
         let name = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         let mut name = name.map_or_else(|_| String::new(), |name| printable(&name));
         name.truncate(name.floor_char_boundary(NAME_MAX));
-        AllocationSpec { file: self.id, version, size, offset: 0, owner: self.owner, name }
+        let user = if user == 0 { self.owner } else { user };
+        AllocationSpec { file: self.id, version, size, offset: 0, user, name }
     }
 
-    /// Returns how many bytes of padding to put before a safetensors file in GPU memory to align its tensor
-    /// data. Returns 0 for other file formats.
-    ///
-    /// A safetensors file consists of an 8-byte length, a JSON object of that length, and the tensor data.
-    pub(super) fn aligning_offset(&self) -> io::Result<u64> {
-        let mut start = [0; 9];
-        if self.size < start.len() as u64 {
-            return Ok(0);
-        }
-        self.file.read_exact_at(&mut start, 0)?;
-        let [length @ .., b'{'] = start else { return Ok(0) };
-        let data = u64::from_le_bytes(length).saturating_add(8);
-        Ok(if data < self.size { data.next_multiple_of(TENSOR_ALIGNMENT) - data } else { 0 })
+    /// Returns a descriptor for `is_deleted`. It does not count as an open file, so it does not prevent sealing.
+    pub(super) fn watch(&self) -> io::Result<OwnedFd> {
+        let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
     }
 
     /// Reopens the file read-only, so that it remains accessible after the writable descriptor is closed.
     pub(super) fn reader(&self) -> io::Result<File> {
         File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
+    }
+}
+
+/// Identifies a file by its cached attributes, so that an untrusted filesystem receives no request.
+pub(super) fn local_file_id(file: impl AsFd) -> io::Result<LocalFileId> {
+    let cached = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+    Ok(LocalFileId { device: (cached.stx_dev_major, cached.stx_dev_minor), ino: cached.stx_ino })
+}
+
+/// Returns whether a file has no name any more, or its mount has ended. After any other error, the file may exist.
+pub(super) fn is_deleted(file: impl AsFd) -> bool {
+    match statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::NLINK) {
+        Ok(found) => found.stx_nlink == 0,
+        Err(e) => matches!(e, Errno::NOENT | Errno::STALE | Errno::NOTCONN),
     }
 }
 

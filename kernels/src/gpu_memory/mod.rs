@@ -2,27 +2,33 @@
 //!
 //! The service is one process per node. It keeps each allocation alive by holding a file descriptor for it.
 //! An allocation is either the cached contents of a sealed (immutable) file or a buffer that programs write.
-//! The service passes a descriptor only to the file's owner or to root.
+//! Any process that has a descriptor can write to the memory, so each user gets a separate copy of a file.
 //!
 //! The main modules are:
 //! - `serve` accepts connections, and `service` handles their requests.
 //! - `table` decides what to evict.
-//! - `mover` runs the short-lived helper processes that make all CUDA calls. The service never loads CUDA
-//!   itself.
+//! - `checkpoint` stores a client's memory as a file.
+//! - `mover` runs the helper processes that make all CUDA calls. The service never loads CUDA itself.
 //! - `client` sends requests from the node's other processes.
 
+mod checkpoint;
 mod client;
+mod credentials;
 mod file;
 mod handle;
 mod mover;
 mod packet;
+mod safetensors;
 mod serve;
 mod service;
 mod socket_path;
 mod table;
 
-pub use client::{GpuMemoryStatus, GpuResidentFile, send_command, spawn_preloader, status};
-pub use serve::{GpuMemoryListener, listen};
+pub use client::{
+    GpuMemoryStatus, GpuResidentFile, pending_checkpoints, send_command, spawn_preloader, status,
+};
+pub(crate) use client::{reserve, vacate};
+pub use serve::{GpuMemoryListener, RunningService, listen};
 pub use socket_path::{FILE, VARIABLE, control_file_text, socket};
 
 use std::time::Duration;

@@ -1,11 +1,12 @@
-//! Runs `kos-kernel --gpu-memory`, the helper process that makes CUDA calls for the service. Each helper
-//! handles one request and exits, so that no CUDA context remains. At most one helper runs per GPU.
+//! Runs `kos-kernel --gpu-helper`, the helper process that makes CUDA calls for the service.
+//!
+//! Starting CUDA takes longer than loading most files, so one helper serves all requests for a GPU. The helper
+//! exits when it has been idle for a while, because its CUDA context takes GPU memory and prevents a reset.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,9 +15,12 @@ use kos_types::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
+use super::STACK_BYTES;
 use super::packet::{receive, send};
 use super::table::allocation_size;
+use crate::launch::is_readable;
 use crate::{Gpu, KERNEL};
 
 /// The fixed part of a request's timeout, which allows for CUDA's initialization.
@@ -24,9 +28,12 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The transfer rate that is assumed when computing a request's timeout. It is low enough to cover data that
 /// is read from other machines.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
-/// How long a helper may take to exit after it has responded.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(5);
+/// How long a helper stays after its last request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most loads, and the most saves, that run on one GPU at a time. This bounds the helper's pinned buffers.
+const TRANSFERS_MAX: usize = 4;
+/// The most helpers that may exist for one GPU. A helper that is stuck in the driver cannot be killed.
+const HELPERS_MAX: usize = 32;
 
 /// A block of GPU memory. It stays allocated as long as its file descriptor is open.
 #[derive(Debug)]
@@ -48,56 +55,145 @@ pub(super) enum MoverCommand<'a> {
     Save(&'a File, BorrowedFd<'a>, u64),
 }
 
-/// A GPU, with the lock that lets only one helper process use it at a time.
+/// A helper process that accepts requests. It is killed when the last reference to it is dropped.
+struct Helper {
+    requests: OwnedFd,
+    pidfd: OwnedFd,
+}
+
+impl Helper {
+    /// Starts a helper, and a thread that reaps it. That thread holds `alive` until the helper has exited.
+    fn start(gpu: &Gpu, alive: Arc<()>) -> io::Result<Self> {
+        let (requests, theirs) = socket_pair()?;
+        let program = std::env::current_exe()?.with_file_name(KERNEL);
+        let mut command = Command::new(&program);
+        command.arg("--gpu-helper").env("CUDA_VISIBLE_DEVICES", &gpu.uuid);
+        let started = command.stdin(theirs).stdout(Stdio::null()).spawn();
+        let mut process =
+            started.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", program.display())))?;
+        let pidfd = pidfd_open(Pid::from_child(&process), PidfdFlags::empty());
+        let reap = move || {
+            if let Err(e) = process.wait() {
+                kos_types::log!("kos-kernels: GPU memory: cannot wait for {KERNEL}: {e}");
+            }
+            drop(alive);
+        };
+        thread::Builder::new().name("helper".into()).stack_size(STACK_BYTES).spawn(reap)?;
+        Ok(Self { requests, pidfd: pidfd? })
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        match pidfd_send_signal(&self.pidfd, Signal::KILL) {
+            Ok(()) | Err(Errno::SRCH) => {}
+            Err(e) => kos_types::log!("kos-kernels: GPU memory: cannot stop {KERNEL}: {e}"),
+        }
+    }
+}
+
+/// Limits the number of concurrent transfers. Each transfer has a timeout, so no thread waits forever.
+#[derive(Default)]
+struct TransferSlots {
+    used: Mutex<usize>,
+    freed: Condvar,
+}
+
+struct TransferSlot<'a>(&'a TransferSlots);
+
+impl TransferSlots {
+    fn acquire(&self) -> TransferSlot<'_> {
+        let waited = self.freed.wait_while(lock(&self.used), |used| *used >= TRANSFERS_MAX);
+        *waited.unwrap_or_else(PoisonError::into_inner) += 1;
+        TransferSlot(self)
+    }
+}
+
+impl Drop for TransferSlot<'_> {
+    fn drop(&mut self) {
+        *lock(&self.0.used) -= 1;
+        self.0.freed.notify_one();
+    }
+}
+
+/// A GPU and its helper process.
 pub(super) struct GpuDevice {
     pub(super) gpu: Gpu,
     node: Mutex<Weak<File>>,
-    /// The deadline of the running helper, or `None` if no helper is running.
-    busy: Mutex<Option<Instant>>,
-    free: Condvar,
-}
-
-/// The exclusive right to run a helper on a GPU, released on drop.
-struct GpuGuard(Arc<GpuDevice>);
-
-impl Drop for GpuGuard {
-    fn drop(&mut self) {
-        *lock(&self.0.busy) = None;
-        self.0.free.notify_one();
-    }
+    /// The helper that receives new requests, and the time of its last use.
+    helper: Mutex<Option<(Arc<Helper>, Instant)>>,
+    /// Has one additional reference for each helper that has not exited.
+    alive: Arc<()>,
+    /// Loads and saves have separate slots, so that slow checkpoints do not delay the start of a program.
+    loads: TransferSlots,
+    saves: TransferSlots,
 }
 
 impl GpuDevice {
-    pub(super) fn new(gpu: Gpu) -> Arc<Self> {
-        Arc::new(Self { gpu, node: Mutex::default(), busy: Mutex::new(None), free: Condvar::new() })
+    pub(super) fn new(gpu: Gpu) -> Self {
+        Self {
+            gpu,
+            node: Mutex::default(),
+            helper: Mutex::default(),
+            alive: Arc::default(),
+            loads: TransferSlots::default(),
+            saves: TransferSlots::default(),
+        }
     }
 
-    /// Runs a helper for a request that allocates memory, and returns the allocation.
-    pub(super) fn allocate(self: &Arc<Self>, request: &MoverCommand<'_>) -> io::Result<GpuAllocation> {
+    /// Sends a request that allocates memory to the helper, and returns the allocation.
+    pub(super) fn allocate(&self, request: &MoverCommand<'_>) -> io::Result<GpuAllocation> {
         // Open the device first. Otherwise the driver would reset the GPU when the helper's CUDA context is
         // destroyed.
         let node = self.open_device()?;
-        let (response, memory) = self.run_mover(request)?;
+        let _slot = self.loads.acquire();
+        let (response, memory) = self.run(request)?;
         let bytes = response.strip_prefix("memory ").and_then(|bytes| bytes.parse().ok());
         match (bytes, memory) {
             (Some(bytes), Some(memory)) => Ok(GpuAllocation { memory, bytes, _node: node }),
-            _ => Err(io::Error::other(response.strip_prefix("error ").unwrap_or(&response))),
+            _ => Err(io::Error::other(format!("{KERNEL} sent the unexpected response {response:?}"))),
         }
     }
 
-    /// Writes a client's GPU memory to a file, and returns the memory so that it can stay resident.
-    pub(super) fn save(
-        self: &Arc<Self>,
-        file: &File,
-        memory: OwnedFd,
-        size: u64,
-    ) -> io::Result<GpuAllocation> {
-        let node = self.open_device()?;
-        let (response, _) = self.run_mover(&MoverCommand::Save(file, memory.as_fd(), size))?;
-        if response != "done" {
-            return Err(io::Error::other(response.strip_prefix("error ").unwrap_or(&response)));
-        }
-        Ok(GpuAllocation { memory, bytes: allocation_size(size), _node: node })
+    /// Takes over GPU memory that a client has allocated. The memory then outlives the client.
+    pub(super) fn adopt(&self, memory: OwnedFd, size: u64) -> io::Result<GpuAllocation> {
+        Ok(GpuAllocation { memory, bytes: allocation_size(size), _node: self.open_device()? })
+    }
+
+    /// Writes the first `size` bytes of an allocation to a file, and syncs the file.
+    pub(super) fn save(&self, file: &File, allocation: &GpuAllocation, size: u64) -> io::Result<()> {
+        let _slot = self.saves.acquire();
+        self.run(&MoverCommand::Save(file, allocation.memory.as_fd(), size)).map(drop)
+    }
+
+    /// Stops the helper if it has had no request for `IDLE_TIMEOUT`.
+    pub(super) fn stop_idle_helper(&self) {
+        self.retire_helper(|helper, used| Arc::strong_count(helper) == 1 && used.elapsed() >= IDLE_TIMEOUT);
+    }
+
+    /// Stops the helper as soon as its current requests have ended.
+    pub(super) fn stop_helper(&self) {
+        self.retire_helper(|_, _| true);
+    }
+
+    fn retire_helper(&self, should_retire: impl FnOnce(&Arc<Helper>, Instant) -> bool) {
+        lock(&self.helper).take_if(|(helper, used)| should_retire(helper, *used));
+    }
+
+    /// Returns the helper, after starting it if necessary.
+    fn helper(&self) -> io::Result<Arc<Helper>> {
+        let mut current = lock(&self.helper);
+        let helper = match current.take().filter(|(helper, _)| !is_readable(helper.pidfd.as_fd())) {
+            Some((helper, _)) => helper,
+            None if Arc::strong_count(&self.alive) > HELPERS_MAX => {
+                return Err(io::Error::other(
+                    "the GPU is not responding: earlier operations have not finished",
+                ));
+            }
+            None => Arc::new(Helper::start(&self.gpu, Arc::clone(&self.alive))?),
+        };
+        *current = Some((Arc::clone(&helper), Instant::now()));
+        Ok(helper)
     }
 
     fn open_device(&self) -> io::Result<Arc<File>> {
@@ -113,25 +209,8 @@ impl GpuDevice {
         Ok(device_file)
     }
 
-    /// Waits for exclusive use of the GPU. `limit` is how long the caller may then use it. The wait fails if
-    /// the helper process that is using the GPU now runs past its own deadline.
-    fn acquire(self: &Arc<Self>, limit: Duration) -> io::Result<GpuGuard> {
-        let mut busy = lock(&self.busy);
-        while let Some(until) = *busy {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(io::Error::other(
-                    "the GPU is not responding: the previous operation has not finished",
-                ));
-            }
-            busy = self.free.wait_timeout(busy, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        *busy = Some(Instant::now() + limit + EXIT_TIMEOUT);
-        Ok(GpuGuard(Arc::clone(self)))
-    }
-
-    fn run_mover(self: &Arc<Self>, request: &MoverCommand<'_>) -> io::Result<(String, Option<OwnedFd>)> {
-        let (text, files, size) = match *request {
+    fn run(&self, request: &MoverCommand<'_>) -> io::Result<(String, Option<OwnedFd>)> {
+        let (text, mut files, size) = match *request {
             MoverCommand::Load { file, size, offset: 0 } => {
                 (format!("load {size}"), vec![file.as_fd()], size)
             }
@@ -144,34 +223,25 @@ impl GpuDevice {
             }
         };
         let limit = STARTUP_TIMEOUT + Duration::from_secs(size / BYTES_PER_SECOND_MIN);
-        let guard = self.acquire(limit)?;
-        let (ours, theirs) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        let program = program()?;
-        let mut command = Command::new(&program);
-        command.arg("--gpu-memory").env("CUDA_VISIBLE_DEVICES", &self.gpu.uuid);
-        command.stdin(theirs).stdout(Stdio::null());
-        let started = command.spawn();
-        let mover = started.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", program.display())))?;
-        // The `Command` still holds a copy of the helper's end of the socket. Drop it to close that copy.
-        drop(command);
-        let response = send(ours.as_fd(), &text, &files).and_then(|()| receive_response(&ours, limit));
-        let timed_out = response.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);
-        let end = move || reap(mover, if timed_out { Duration::ZERO } else { EXIT_TIMEOUT }, guard);
-        if matches!(request, MoverCommand::Save(..)) && !timed_out {
-            // Wait for the helper to exit, because it has the file open for writing until then.
-            end();
-        } else {
-            // Reap the helper in the background, so that the response does not wait for its exit.
-            thread::Builder::new().name("mover".into()).spawn(end)?;
+        let helper = self.helper()?;
+        // Each request has its own socket for the response, so that requests can end in any order.
+        let (responses, theirs) = socket_pair()?;
+        files.push(theirs.as_fd());
+        let sent = send(helper.requests.as_fd(), &text, &files);
+        drop(theirs);
+        let response = sent.and_then(|()| receive_response(&responses, limit));
+        if response.is_err() {
+            // A CUDA context can stay unusable after an error, so the next request gets a new helper.
+            self.retire_helper(|current, _| Arc::ptr_eq(current, &helper));
+        } else if let Some((_, used)) = &mut *lock(&self.helper) {
+            *used = Instant::now();
         }
         response
     }
 }
 
-/// Returns the path of `kos-kernel`, which is in the same directory as the running executable.
-fn program() -> io::Result<PathBuf> {
-    std::env::current_exe().map(|own| own.with_file_name(KERNEL))
+fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+    Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
 fn receive_response(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Option<OwnedFd>)> {
@@ -192,21 +262,8 @@ fn receive_response(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Op
     let response = receive(socket.as_fd())?;
     let response =
         response.ok_or_else(|| io::Error::other(format!("{KERNEL} ended without an answer; see the log")))?;
-    Ok((response.text, response.files.into_iter().next()))
-}
-
-/// Waits for a helper to exit, killing it after `limit`, and then releases the GPU.
-fn reap(mut mover: Child, limit: Duration, guard: GpuGuard) {
-    let began = Instant::now();
-    while matches!(mover.try_wait(), Ok(None)) {
-        if began.elapsed() >= limit {
-            // If the helper is stuck in the driver, this blocks until the driver lets it exit.
-            if let Err(e) = mover.kill().and_then(|()| mover.wait()) {
-                kos_types::log!("kos-kernels: GPU memory: cannot stop {KERNEL}: {e}");
-            }
-            break;
-        }
-        thread::sleep(POLL);
+    match response.text.strip_prefix("error ") {
+        Some(why) => Err(io::Error::other(why)),
+        None => Ok((response.text, response.files.into_iter().next())),
     }
-    drop(guard);
 }

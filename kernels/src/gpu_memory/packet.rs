@@ -1,7 +1,8 @@
 //! The message format of the GPU memory service: each packet holds one line of text and may carry file
 //! descriptors.
 
-use std::io::{self, IoSlice, IoSliceMut};
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut, Seek as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
@@ -14,7 +15,7 @@ use rustix::net::{
 /// The maximum length of a packet's text.
 pub(super) const BYTES_MAX: usize = 4096;
 /// The maximum number of file descriptors in a packet.
-const FILES_MAX: usize = 2;
+const FILES_MAX: usize = 3;
 
 /// A received line of text and its attached file descriptors.
 #[derive(Debug)]
@@ -62,4 +63,17 @@ pub(super) fn send(socket: BorrowedFd<'_>, text: &str, files: &[BorrowedFd<'_>])
     let text = &text.as_bytes()[..text.len().min(BYTES_MAX)];
     let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
     Ok(sendmsg(socket, &[IoSlice::new(text)], &mut control, flags).map(drop)?)
+}
+
+/// Returns a memfd that holds a text, for texts that may be too long for a packet.
+pub(super) fn attachment(text: &str) -> io::Result<OwnedFd> {
+    let mut file = File::from(rustix::fs::memfd_create("attachment", rustix::fs::MemfdFlags::CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    Ok(file.into())
+}
+
+pub(super) fn read_attachment(file: OwnedFd) -> io::Result<String> {
+    let mut file = File::from(file);
+    file.rewind()?;
+    io::read_to_string(file)
 }

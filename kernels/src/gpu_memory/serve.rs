@@ -19,6 +19,7 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, bind, socket_with};
 
 use super::handle::InodeHandle;
+use super::mover::GpuDevice;
 use super::packet::{Packet, receive, send};
 use super::service::{GpuClient, GpuMemoryService};
 use super::socket_path::short_path;
@@ -30,6 +31,8 @@ use crate::Gpu;
 const BACKLOG: i32 = 128;
 /// The delay after `accept` fails, for example for lack of descriptors or memory.
 const PAUSE: Duration = Duration::from_millis(100);
+/// The interval between two searches for memory that is no longer needed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The service's listening socket. A lock file ensures that only one service uses its path.
 #[derive(Debug)]
@@ -96,11 +99,15 @@ impl GpuMemoryListener {
     ///
     /// # Errors
     /// Fails if a thread cannot be started.
-    pub fn serve(&self, gpus: Vec<Gpu>, bytes: u64) -> io::Result<()> {
+    pub fn serve(&self, gpus: Vec<Gpu>, bytes: u64) -> io::Result<RunningService> {
         let service = Arc::new(GpuMemoryService::new(gpus, bytes));
         let (loads, waiting) = mpsc::sync_channel(PRELOADS_MAX);
         let loader = Arc::clone(&service);
         thread::Builder::new().name("loads".into()).spawn(move || preload_all(&loader, &waiting))?;
+        // These tasks have separate threads, because looking for deleted files blocks if a mount hangs.
+        repeat("helpers", &service, |service| service.devices.iter().for_each(GpuDevice::stop_idle_helper))?;
+        repeat("buffers", &service, GpuMemoryService::free_deleted_buffers)?;
+        let running = RunningService(Arc::clone(&service));
         let (socket, users) = (self.socket.try_clone()?, ConnectionCounts::default());
         let accept = move || {
             // Number the clients from 1, because the thread that preloads files uses client ID 0.
@@ -117,7 +124,8 @@ impl GpuMemoryListener {
                 }
             }
         };
-        thread::Builder::new().name("accept".into()).spawn(accept).map(drop)
+        thread::Builder::new().name("accept".into()).spawn(accept)?;
+        Ok(running)
     }
 
     /// Removes the socket, so that no new clients can connect.
@@ -127,6 +135,34 @@ impl GpuMemoryListener {
     pub fn close(self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
+}
+
+/// A GPU memory service whose threads are running.
+pub struct RunningService(Arc<GpuMemoryService>);
+
+impl std::fmt::Debug for RunningService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RunningService").finish_non_exhaustive()
+    }
+}
+
+impl RunningService {
+    /// Refuses new checkpoints, and waits until the accepted ones are stored.
+    pub fn finish_checkpoints(&self) {
+        self.0.checkpoints.close();
+    }
+}
+
+/// Starts a thread that runs `work` at intervals.
+fn repeat(name: &str, service: &Arc<GpuMemoryService>, work: fn(&GpuMemoryService)) -> io::Result<()> {
+    let service = Arc::clone(service);
+    let run = move || {
+        loop {
+            thread::sleep(CLEANUP_INTERVAL);
+            work(&service);
+        }
+    };
+    thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(run).map(drop)
 }
 
 type ServerContext<'a> = (&'a Arc<GpuMemoryService>, &'a ConnectionCounts, &'a SyncSender<InodeHandle>);
@@ -174,7 +210,7 @@ fn serve_connection(
             }
             Err(e) => return Err(e),
         };
-        match handle_request(client, packet, service, loads) {
+        match handle_request(connection, client, packet, service, loads) {
             Ok((text, None)) => send(connection.as_fd(), &text, &[])?,
             Ok((text, Some(memory))) => send(connection.as_fd(), &text, &[memory.as_fd()])?,
             Err(e) => send(connection.as_fd(), &format!("error {e}"), &[])?,
@@ -183,11 +219,18 @@ fn serve_connection(
 }
 
 fn handle_request(
+    connection: &OwnedFd,
     client: GpuClient,
     packet: Packet,
     service: &GpuMemoryService,
     loads: &SyncSender<InodeHandle>,
 ) -> io::Result<(String, Option<OwnedFd>)> {
+    if packet.text.starts_with("store ") {
+        let checkpoint = service.accept_checkpoint(client, connection.as_fd(), packet)?;
+        // Ignore errors, because the checkpoint must also be stored if the client has exited.
+        _ = send(connection.as_fd(), "accepted", &[]);
+        return checkpoint.store().map(|()| ("done".to_owned(), None));
+    }
     let Some(load) = packet.text.strip_prefix("load ") else { return service.handle(client, packet) };
     service.check_admin(client)?;
     loads

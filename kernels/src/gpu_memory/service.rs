@@ -1,19 +1,27 @@
 //! The request handlers of the GPU memory service.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use kos_types::lock;
 
 use super::ALLOCATIONS_MAX;
-use super::file::{ClientFile, seal};
+use super::checkpoint::{Checkpoint, CheckpointMemory, CheckpointNames, Checkpoints, write_and_seal};
+use super::credentials::PeerCredentials;
+use super::file::{ClientFile, is_deleted};
 use super::mover::{GpuAllocation, GpuDevice, MoverCommand};
-use super::packet::Packet;
-use super::table::{AllocationId, AllocationSpec, AllocationTable, GpuClientId};
+use super::packet::{Packet, attachment, read_attachment};
+use super::safetensors::aligning_offset;
+use super::table::{
+    AllocationError, AllocationId, AllocationSpec, AllocationTable, GpuClientId, LocalFileId,
+};
 use crate::Gpu;
+use crate::launch::is_readable;
 
 /// The prefix of every GPU UUID.
 const UUID_PREFIX: &str = "GPU-";
@@ -34,8 +42,13 @@ pub(super) type GpuResponse = (String, Option<OwnedFd>);
 
 /// The state of the GPU memory service: the node's GPUs and their allocations.
 pub(super) struct GpuMemoryService {
-    devices: Vec<Arc<GpuDevice>>,
+    pub(super) devices: Vec<GpuDevice>,
+    pub(super) checkpoints: Checkpoints,
     table: Mutex<AllocationTable<AllocationSlot>>,
+    /// The file of each buffer. A buffer is never evicted, so deleting its file must free it.
+    buffer_files: Mutex<BTreeMap<LocalFileId, Arc<OwnedFd>>>,
+    /// By GPU index, a pidfd of the last job that had the whole GPU. No file is preloaded there while the job runs.
+    jobs: Mutex<BTreeMap<usize, OwnedFd>>,
     /// The user who runs the service. Only this user and root may send administrative requests.
     user: u32,
 }
@@ -44,13 +57,27 @@ fn invalid(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, what.into())
 }
 
+fn parse_size(word: &str) -> io::Result<u64> {
+    match word.parse() {
+        Ok(size) if size > 0 => Ok(size),
+        _ => Err(invalid(format!("{word:?} is not a positive number of bytes"))),
+    }
+}
+
 impl GpuMemoryService {
     /// Creates the service. `bytes` is the most memory that it may use on each GPU.
     pub(super) fn new(gpus: Vec<Gpu>, bytes: u64) -> Self {
         let budgets = gpus.iter().map(|gpu| if gpu.mem_bytes > 0 { bytes.min(gpu.mem_bytes) } else { bytes });
         let table = Mutex::new(AllocationTable::new(budgets, ALLOCATIONS_MAX));
         let devices = gpus.into_iter().map(GpuDevice::new).collect();
-        Self { devices, table, user: rustix::process::geteuid().as_raw() }
+        Self {
+            devices,
+            checkpoints: Checkpoints::default(),
+            table,
+            buffer_files: Mutex::default(),
+            jobs: Mutex::default(),
+            user: rustix::process::geteuid().as_raw(),
+        }
     }
 
     /// Runs `act` with the table locked. Evicted memory is freed after unlocking, because that can be slow.
@@ -76,33 +103,38 @@ impl GpuMemoryService {
         let words: Vec<_> = text.split(' ').collect();
         let mut files = files.into_iter();
         let mut file = || files.next().ok_or_else(|| invalid("the request lacks a file descriptor"));
-        let size = |word: &str| match word.parse() {
-            Ok(size) if size > 0 => Ok(size),
-            _ => Err(invalid(format!("{word:?} is not a positive number of bytes"))),
-        };
+        let done = || Ok(("done".to_owned(), None));
         match words[..] {
-            ["take", gpu] => {
-                self.take(client, self.gpu(gpu)?, &Self::owned_file(client, file()?, false)?, false)
-            }
-            ["take", gpu, "again"] => {
-                self.take(client, self.gpu(gpu)?, &Self::owned_file(client, file()?, false)?, true)
-            }
+            ["take", gpu] => self.take(client, self.gpu(gpu)?, &ClientFile::validate(file()?, false)?, 0),
+            ["take", gpu, "again"] => self.take_again(client, self.gpu(gpu)?, file()?),
             ["take", gpu, "aligned"] => self.take_aligned(client, self.gpu(gpu)?, file()?),
             ["create", gpu, bytes] => {
-                let (gpu, size) = (self.gpu(gpu)?, size(bytes)?);
-                self.create(client, gpu, file()?, size)
+                let size = parse_size(bytes)?;
+                self.create(client, self.gpu(gpu)?, file()?, size)
             }
             ["give", gpu, bytes] => {
-                let (gpu, size) = (self.gpu(gpu)?, size(bytes)?);
-                self.give(client, gpu, (file()?, file()?), size)?;
-                Ok(("done".to_owned(), None))
+                let size = parse_size(bytes)?;
+                self.give(client, self.gpu(gpu)?, file()?, file()?, size)?;
+                done()
             }
             ["status"] => self.status(client),
+            ["checkpoints"] => Ok((self.checkpoints.pending().to_string(), None)),
             [command @ ("drain" | "undrain"), gpu] => {
                 self.check_admin(client)?;
                 let gpu = self.gpu(gpu)?;
                 self.with_table(|table| table.drain(gpu, command == "drain"));
-                Ok(("done".to_owned(), None))
+                self.devices[gpu].stop_helper();
+                done()
+            }
+            ["vacate", gpu] => {
+                self.check_admin(client)?;
+                self.vacate(self.gpu(gpu)?, &serde_json::from_str::<Vec<_>>(&read_attachment(file()?)?)?);
+                done()
+            }
+            ["reserve", gpu] => {
+                self.check_admin(client)?;
+                lock(&self.jobs).insert(self.gpu(gpu)?, file()?);
+                done()
             }
             _ => Err(invalid(format!("{text:?} is not a valid request"))),
         }
@@ -110,7 +142,7 @@ impl GpuMemoryService {
 
     /// Returns the index of the GPU that `name` identifies, either by UUID or as the N in `/dev/nvidia<N>`.
     fn gpu(&self, name: &str) -> io::Result<usize> {
-        let is_it = |device: &Arc<GpuDevice>| device.gpu.uuid == name || device.gpu.minor.to_string() == name;
+        let is_it = |device: &GpuDevice| device.gpu.uuid == name || device.gpu.minor.to_string() == name;
         match self.devices.iter().position(is_it) {
             Some(at) => Ok(at),
             // Accept any UUID if the node has only one GPU and that GPU's UUID is unknown. The driver may not
@@ -135,47 +167,61 @@ impl GpuMemoryService {
         }
     }
 
-    /// Validates a client's file, and requires the client to be its owner or root. Read permission is not
-    /// enough, because any process that receives the GPU memory can write to it.
-    fn owned_file(client: GpuClient, file: OwnedFd, writes: bool) -> io::Result<ClientFile> {
-        let client_file = ClientFile::validate(file, writes)?;
+    /// Requires the client to be the file's owner or root, because a buffer is writable and is not copied.
+    fn check_owner(client: GpuClient, client_file: &ClientFile) -> io::Result<()> {
         if client.user != 0 && client.user != client_file.owner {
-            return Err(invalid("only the file's owner and root may access its GPU memory"));
+            return Err(invalid(
+                "only the file's owner and root may access its GPU memory until it is sealed",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Validates a file that is to receive the contents of a client's memory.
+    fn empty_file(client: GpuClient, file: OwnedFd) -> io::Result<ClientFile> {
+        let client_file = ClientFile::validate(file, true)?;
+        Self::check_owner(client, &client_file)?;
+        if client_file.size > 0 || client_file.sealed.is_some() {
+            return Err(invalid("the file must be empty and not sealed"));
         }
         Ok(client_file)
     }
 
     /// Handles a "take" request, which asks for a file's GPU memory. For a sealed (immutable) file, that is a
-    /// cached copy of its contents. For any other file, it is the writable buffer from an earlier "create"
-    /// request.
-    ///
-    /// `again` forces a sealed file to be reloaded. A client sets it if the GPU has lost the earlier copy.
+    /// cached copy of its contents, which starts at `offset`. For any other file, it is the writable buffer from an
+    /// earlier "create" request.
     fn take(
         &self,
         client: GpuClient,
         gpu: usize,
         client_file: &ClientFile,
-        again: bool,
+        offset: u64,
     ) -> io::Result<GpuResponse> {
         if client_file.sealed.is_some() {
-            if again {
-                self.with_table(|table| table.invalidate_file(client_file.id, gpu));
-            }
-            return self.sealed_memory(client.id, gpu, client_file, 0);
+            return self.sealed_memory(client, gpu, client_file, offset);
         }
         let (at, spec) = self.with_table(|table| table.buffer(client_file.id)).ok_or_else(|| {
             invalid("the file is not sealed, so its contents could change; run `kos seal` on it")
         })?;
+        Self::check_owner(client, client_file)?;
         if at != gpu {
             return Err(invalid(format!(
                 "the file is being written on another GPU, {}",
                 self.devices[at].gpu.uuid
             )));
         }
-        let gone = || {
-            Arc::new(OnceLock::from(Err("the buffer was evicted to make room for other files".to_owned())))
-        };
-        self.memory((client.id, gpu), &spec, gone, || Err(io::Error::other("the buffer no longer exists")))
+        let gone = || Arc::new(OnceLock::from(Err("the buffer no longer exists".to_owned())));
+        self.memory(client.id, gpu, &spec, gone, || Err(io::Error::other("the buffer no longer exists")))
+    }
+
+    /// Handles a request that reloads a sealed file. A client sends it if the GPU has lost the earlier copy.
+    fn take_again(&self, client: GpuClient, gpu: usize, file: OwnedFd) -> io::Result<GpuResponse> {
+        let client_file = ClientFile::validate(file, false)?;
+        if client_file.sealed.is_some() {
+            let user = client_file.allocation_spec(client.user, None, 0).user;
+            self.with_table(|table| table.invalidate_file(client_file.id, gpu, user));
+        }
+        self.take(client, gpu, &client_file, 0)
     }
 
     /// Handles a request for a file's GPU memory, with the tensor data aligned. For a safetensors file, this
@@ -183,12 +229,10 @@ impl GpuMemoryService {
     ///
     /// This is separate from the plain "take" request, whose clients expect the file at offset 0.
     fn take_aligned(&self, client: GpuClient, gpu: usize, file: OwnedFd) -> io::Result<GpuResponse> {
-        let client_file = Self::owned_file(client, file, false)?;
-        let offset = if client_file.sealed.is_some() { client_file.aligning_offset()? } else { 0 };
-        let (text, memory) = match offset {
-            0 => self.take(client, gpu, &client_file, false)?,
-            _ => self.sealed_memory(client.id, gpu, &client_file, offset)?,
-        };
+        let client_file = ClientFile::validate(file, false)?;
+        let offset =
+            client_file.sealed.map_or(Ok(0), |version| aligning_offset(&client_file.file, version.size))?;
+        let (text, memory) = self.take(client, gpu, &client_file, offset)?;
         Ok((format!("{text} {offset}"), memory))
     }
 
@@ -196,7 +240,7 @@ impl GpuMemoryService {
     /// `offset` bytes into the memory.
     fn sealed_memory(
         &self,
-        client: GpuClientId,
+        client: GpuClient,
         gpu: usize,
         client_file: &ClientFile,
         offset: u64,
@@ -220,8 +264,12 @@ impl GpuMemoryService {
             }
         };
         self.memory(
-            (client, gpu),
-            &AllocationSpec { offset, ..client_file.allocation_spec(Some(version), version.size) },
+            client.id,
+            gpu,
+            &AllocationSpec {
+                offset,
+                ..client_file.allocation_spec(client.user, Some(version), version.size)
+            },
             AllocationSlot::default,
             load,
         )
@@ -229,17 +277,46 @@ impl GpuMemoryService {
 
     fn memory(
         &self,
-        requester: (GpuClientId, usize),
+        client: GpuClientId,
+        gpu: usize,
         spec: &AllocationSpec,
-        slot: impl FnOnce() -> AllocationSlot,
+        slot: impl Fn() -> AllocationSlot,
         make: impl FnOnce() -> io::Result<GpuAllocation>,
     ) -> io::Result<GpuResponse> {
-        let (id, slot) = self
-            .with_table(|table| table.acquire(requester, spec, slot))
-            .map_err(|why| invalid(why.to_string()))?;
+        let (id, slot) = self.with_room(|table| table.acquire((client, gpu), spec, &slot))?;
         let GpuAllocation { memory, bytes, .. } = self.get_or_create(id, &slot, make)?;
         let is = if spec.version.is_some() { "sealed" } else { "open" };
         Ok((format!("memory {bytes} {} {is}", spec.size), Some(memory.try_clone()?)))
+    }
+
+    /// Runs `acquire`. If the GPU is full, frees the buffers of deleted files and tries again.
+    fn with_room<T>(
+        &self,
+        acquire: impl Fn(&mut AllocationTable<AllocationSlot>) -> Result<T, AllocationError>,
+    ) -> io::Result<T> {
+        let acquired = match self.with_table(&acquire) {
+            Err(AllocationError::InUse { .. } | AllocationError::TooMany) => {
+                self.free_deleted_buffers();
+                self.with_table(&acquire)
+            }
+            acquired => acquired,
+        };
+        acquired.map_err(|why| invalid(why.to_string()))
+    }
+
+    /// Frees each buffer whose file has been deleted, as soon as no client uses the buffer.
+    pub(super) fn free_deleted_buffers(&self) {
+        let files = lock(&self.buffer_files).clone();
+        for (id, file) in files {
+            let is_deleted = is_deleted(&file);
+            let mut files = lock(&self.buffer_files);
+            match self.with_table(|table| table.buffer(id)) {
+                Some(_) if !is_deleted => continue,
+                Some((gpu, spec)) => self.with_table(|table| table.invalidate_file(id, gpu, spec.user)),
+                None => {}
+            }
+            files.remove(&id);
+        }
     }
 
     /// Returns the memory in a slot, calling `make` if this client is the first to need it.
@@ -259,18 +336,16 @@ impl GpuMemoryService {
     /// Allocates a writable GPU buffer for an empty file. The file stays empty until a client sends a "give"
     /// request, which writes the buffer to the file.
     fn create(&self, client: GpuClient, gpu: usize, file: OwnedFd, size: u64) -> io::Result<GpuResponse> {
-        let client_file = Self::owned_file(client, file, true)?;
-        if client_file.size > 0 || client_file.sealed.is_some() {
-            return Err(invalid("the file must be empty and not sealed"));
-        }
-        let spec = client_file.allocation_spec(None, size);
-        let taken = self.with_table(|table| match table.buffer(client_file.id) {
-            Some(_) => Err(invalid("the file already has GPU memory: use a `take` request")),
-            None => table
-                .acquire((client.id, gpu), &spec, AllocationSlot::default)
-                .map_err(|why| invalid(why.to_string())),
-        });
-        let (id, slot) = taken?;
+        let client_file = Self::empty_file(client, file)?;
+        let spec = client_file.allocation_spec(client.user, None, size);
+        let watched = Arc::new(client_file.watch()?);
+        let created = self.with_room(|table| match table.buffer(client_file.id) {
+            Some(_) => Ok(None),
+            None => table.acquire((client.id, gpu), &spec, AllocationSlot::default).map(Some),
+        })?;
+        let (id, slot) =
+            created.ok_or_else(|| invalid("the file already has GPU memory: use a `take` request"))?;
+        lock(&self.buffer_files).insert(client_file.id, watched);
         let GpuAllocation { memory, bytes, .. } =
             self.get_or_create(id, &slot, || self.devices[gpu].allocate(&MoverCommand::Allocate(size)))?;
         Ok((format!("memory {bytes} {size} open"), Some(memory.try_clone()?)))
@@ -282,41 +357,82 @@ impl GpuMemoryService {
         &self,
         client: GpuClient,
         gpu: usize,
-        (file, memory): (OwnedFd, OwnedFd),
+        file: OwnedFd,
+        memory: OwnedFd,
         size: u64,
     ) -> io::Result<()> {
-        let client_file = Self::owned_file(client, file, true)?;
-        if client_file.size > 0 || client_file.sealed.is_some() {
-            return Err(invalid("the file must be empty and not sealed"));
-        }
-        let (reader, id) = (client_file.reader()?, client_file.id);
-        let memory = self.devices[gpu].save(&client_file.file, memory, size)?;
-        // Close the writable descriptor, because a file cannot be sealed while it is open for writing.
-        drop(client_file);
-        let client_file = seal(reader, id.device)?;
-        let version = client_file.sealed.filter(|version| version.size == size);
-        let version =
-            version.ok_or_else(|| io::Error::other("another process wrote to the file in the meantime"))?;
-        let spec = client_file.allocation_spec(Some(version), size);
+        let client_file = Self::empty_file(client, file)?;
+        let device = &self.devices[gpu];
+        let memory = device.adopt(memory, size)?;
+        let sealed = write_and_seal(client_file, size, |file| device.save(file, &memory, size))?;
+        let spec = sealed.allocation_spec(client.user, sealed.sealed, size);
         self.with_table(|table| {
-            table.remove_file(id);
+            table.remove_file(sealed.id);
             // Ignore a failure to cache the memory. The file is complete, and can be loaded on its next use.
             _ = table.acquire((client.id, gpu), &spec, || Arc::new(OnceLock::from(Ok(memory))));
         });
+        lock(&self.buffer_files).remove(&sealed.id);
         Ok(())
     }
 
-    /// Preloads a file that has just been sealed (made immutable). Uses the GPU with the most free memory.
-    /// Does nothing if the file is already on a GPU.
-    pub(super) fn preload(&self, client: GpuClientId, file: File) -> io::Result<()> {
+    /// Accepts the request `store GPU|ram SIZE TEMPORARY NAME/`, whose descriptors are an empty file, its directory
+    /// and the memory. The slash keeps white space at the end of the name.
+    pub(super) fn accept_checkpoint(
+        &self,
+        client: GpuClient,
+        connection: BorrowedFd<'_>,
+        Packet { text, files }: Packet,
+    ) -> io::Result<Checkpoint<'_>> {
+        let words: Vec<_> = text.strip_suffix('/').unwrap_or_default().splitn(5, ' ').collect();
+        let (&["store", place, size, temporary, name], Ok([file, dir, memory])) =
+            (&words[..], <[_; 3]>::try_from(files))
+        else {
+            return Err(invalid(format!("{text:?} is not a valid request, or lacks its three descriptors")));
+        };
+        let size = parse_size(size)?;
+        let file = Self::empty_file(client, file)?;
+        let memory = if place == "ram" {
+            CheckpointMemory::ram(memory)?
+        } else {
+            let device = &self.devices[self.gpu(place)?];
+            CheckpointMemory::Gpu(device, device.adopt(memory, size)?)
+        };
+        let credentials = PeerCredentials::of(connection)?;
+        let names =
+            CheckpointNames { dir, temporary: temporary.to_owned(), name: name.to_owned(), credentials };
+        self.checkpoints.accept(file, names, memory, size)
+    }
+
+    /// Makes room for a job that has the whole GPU. The files at or below the paths in `inputs` stay.
+    fn vacate(&self, gpu: usize, inputs: &[PathBuf]) {
+        self.devices[gpu].stop_helper();
+        let is_input =
+            |spec: &AllocationSpec| inputs.iter().any(|input| Path::new(&spec.name).starts_with(input));
+        self.with_table(|table| table.vacate(gpu, is_input));
+    }
+
+    fn has_job(&self, gpu: usize) -> bool {
+        lock(&self.jobs).get(&gpu).is_some_and(|job| !is_readable(job.as_fd()))
+    }
+
+    /// Preloads a file that has just been sealed (made immutable). Uses the GPU with the most free memory, unless a
+    /// job has that whole GPU. Does nothing if the file is already on a GPU.
+    pub(super) fn preload(&self, id: GpuClientId, file: File) -> io::Result<()> {
         let client_file = ClientFile::validate(file.into(), false)?;
         // Skip the file if it has been made writable again or emptied since the request was queued.
         let Some(version) = client_file.sealed.filter(|version| version.size > 0) else { return Ok(()) };
-        let spec = client_file.allocation_spec(Some(version), version.size);
-        let gpu = self.with_table(|table| if table.has(&spec) { None } else { table.emptiest() });
-        gpu.map_or(Ok(()), |gpu| {
-            self.sealed_memory(client, gpu, &client_file, client_file.aligning_offset()?).map(drop)
-        })
+        let client = GpuClient { id, user: client_file.owner };
+        let spec = client_file.allocation_spec(client.user, Some(version), version.size);
+        let is_free = |gpu| !self.has_job(gpu);
+        let gpu = self.with_table(|table| if table.has(&spec) { None } else { table.emptiest(is_free) });
+        let Some(gpu) = gpu else { return Ok(()) };
+        self.sealed_memory(client, gpu, &client_file, aligning_offset(&client_file.file, version.size)?)?;
+        if self.has_job(gpu) {
+            // The job started during the load.
+            self.disconnect(id);
+            self.with_table(|table| table.vacate(gpu, |other| other.file != spec.file));
+        }
+        Ok(())
     }
 
     /// Reports each GPU's usage and resident files. The report is returned in a memfd, because it may exceed
@@ -337,14 +453,12 @@ impl GpuMemoryService {
                 if usage.is_drained { "drained" } else { "open" }
             );
             for allocation in
-                allocations.into_iter().filter(|allocation| sees_all || allocation.spec.owner == client.user)
+                allocations.into_iter().filter(|allocation| sees_all || allocation.spec.user == client.user)
             {
-                let (bytes, owner, clients) = (allocation.bytes, allocation.spec.owner, allocation.clients);
+                let (bytes, owner, clients) = (allocation.bytes, allocation.spec.user, allocation.clients);
                 let _ = writeln!(text, "file {bytes} {owner} {clients} {}", allocation.spec.name);
             }
         }
-        let file = rustix::fs::memfd_create("status", rustix::fs::MemfdFlags::CLOEXEC)?;
-        io::Write::write_all(&mut File::from(file.try_clone()?), text.as_bytes())?;
-        Ok((format!("status {}", text.len()), Some(file)))
+        Ok((format!("status {}", text.len()), Some(attachment(&text)?)))
     }
 }

@@ -40,17 +40,18 @@ pub(super) struct AllocationSpec {
     pub(super) size: u64,
     /// The position of the file's first byte in the allocation.
     pub(super) offset: u64,
-    /// The user ID of the file's owner. Like `name`, it is used only for status reports.
-    pub(super) owner: u32,
+    /// The only user besides root who receives the allocation.
+    pub(super) user: u32,
+    /// The file's path when the allocation was made.
     pub(super) name: String,
 }
 
-/// A file, a GPU index and the file's offset in the allocation.
-type AllocationKey = (LocalFileId, usize, u64);
+/// A file, a GPU index, the file's offset in the allocation, and a user.
+type AllocationKey = (LocalFileId, usize, u64, u32);
 
 impl AllocationSpec {
     const fn key(&self, gpu: usize) -> AllocationKey {
-        (self.file, gpu, self.offset)
+        (self.file, gpu, self.offset, self.user)
     }
 
     const fn bytes(&self) -> u64 {
@@ -65,7 +66,7 @@ pub(super) enum AllocationError {
     Drained,
     /// The file is larger than all of the memory that the service may use on this GPU.
     TooLarge { wanted: u64, budget: u64 },
-    /// Too little memory can be evicted, because clients are using the other allocations.
+    /// Too little memory can be evicted, because the other allocations are in use or are buffers.
     InUse { wanted: u64, free: u64 },
     /// The limit on the number of allocations has been reached, and none can be evicted.
     TooMany,
@@ -91,7 +92,8 @@ impl fmt::Display for AllocationError {
                 let (wanted, free) = (mib(wanted), mib(free));
                 write!(
                     f,
-                    "the file needs {wanted} MiB, but only {free} MiB of the GPU memory tier is not in use by programs"
+                    "the file needs {wanted} MiB, but only {free} MiB of the GPU memory tier is not in use by \
+                     programs or by unsealed buffers; seal or delete the buffers that you no longer write"
                 )
             }
             Self::TooMany => {
@@ -119,6 +121,11 @@ struct AllocationEntry<M> {
 }
 
 impl<M> AllocationEntry<M> {
+    /// Only a sealed file can be evicted, because a buffer's contents exist nowhere else.
+    const fn is_evictable(&self) -> bool {
+        self.clients == 0 && self.spec.version.is_some()
+    }
+
     /// Returns the size that counts against the GPU's budget.
     const fn bytes(&self) -> u64 {
         self.spec.bytes()
@@ -150,7 +157,7 @@ pub(super) struct AllocationInfo {
 pub(super) struct AllocationTable<M> {
     gpus: Vec<GpuBudget>,
     allocations: BTreeMap<AllocationId, AllocationEntry<M>>,
-    /// Maps a file, GPU and offset to the up-to-date allocation, which new requests receive. An outdated
+    /// Maps a file, GPU, offset and user to the up-to-date allocation, which new requests receive. An outdated
     /// allocation is removed from this map. It stays in the `allocations` field as long as clients use it.
     current: BTreeMap<AllocationKey, AllocationId>,
     clients: BTreeMap<GpuClientId, BTreeSet<AllocationId>>,
@@ -208,13 +215,13 @@ impl<M: Clone> AllocationTable<M> {
     }
 
     fn current_of(&self, file: LocalFileId) -> impl Iterator<Item = (&AllocationKey, &AllocationId)> {
-        self.current.range((file, 0, 0)..=(file, usize::MAX, u64::MAX))
+        self.current.range((file, 0, 0, 0)..=(file, usize::MAX, u64::MAX, u32::MAX))
     }
 
     /// Returns the GPU index and description of a file's writable buffer, if it has one.
     pub(super) fn buffer(&self, file: LocalFileId) -> Option<(usize, AllocationSpec)> {
         let mut found = self.current_of(file);
-        let (&(_, gpu, _), id) = found.find(|(_, id)| self.allocations[id].spec.version.is_none())?;
+        let (&(_, gpu, ..), id) = found.find(|(_, id)| self.allocations[id].spec.version.is_none())?;
         Some((gpu, self.allocations[id].spec.clone()))
     }
 
@@ -224,9 +231,9 @@ impl<M: Clone> AllocationTable<M> {
         found.into_iter().any(|(_, id)| self.allocations[id].spec.version == wanted.version)
     }
 
-    /// Returns the GPU with the most free memory, or `None` if all GPUs are drained.
-    pub(super) fn emptiest(&self) -> Option<usize> {
-        let open = self.gpus.iter().enumerate().filter(|(_, gpu)| !gpu.is_drained);
+    /// Returns the GPU with the most free memory among those that are allowed and not drained.
+    pub(super) fn emptiest(&self, is_allowed: impl Fn(usize) -> bool) -> Option<usize> {
+        let open = self.gpus.iter().enumerate().filter(|(at, gpu)| !gpu.is_drained && is_allowed(*at));
         open.max_by_key(|(at, gpu)| (gpu.budget.saturating_sub(gpu.used), usize::MAX - at)).map(|(at, _)| at)
     }
 
@@ -238,7 +245,7 @@ impl<M: Clone> AllocationTable<M> {
         id
     }
 
-    /// Makes room for one new allocation of the given size by evicting allocations that no client is using.
+    /// Makes room for one new allocation of the given size by evicting sealed files that no client is using.
     /// The new allocation needs both GPU memory and a table entry. Evicts nothing if enough room cannot be
     /// made.
     fn evict(&mut self, gpu: usize, bytes: u64) -> Result<(), AllocationError> {
@@ -251,11 +258,8 @@ impl<M: Clone> AllocationTable<M> {
         if free >= bytes && !is_full {
             return Ok(());
         }
-        let idle = self.allocations.iter().filter(|(_, entry)| entry.gpu == gpu && entry.clients == 0);
-        // Evict sealed files before writable buffers, because a buffer's contents cannot be reloaded.
-        let mut idle: Vec<_> = idle
-            .map(|(&id, entry)| ((entry.spec.version.is_none(), entry.last_used), id, entry.bytes()))
-            .collect();
+        let idle = self.allocations.iter().filter(|(_, entry)| entry.gpu == gpu && entry.is_evictable());
+        let mut idle: Vec<_> = idle.map(|(&id, entry)| (entry.last_used, id, entry.bytes())).collect();
         let most = free + idle.iter().map(|(_, _, bytes)| bytes).sum::<u64>();
         if most < bytes {
             return Err(AllocationError::InUse { wanted: bytes, free: most });
@@ -274,9 +278,20 @@ impl<M: Clone> AllocationTable<M> {
         Ok(())
     }
 
-    /// Invalidates a file's allocations on a GPU, because the GPU has lost their contents.
-    pub(super) fn invalidate_file(&mut self, file: LocalFileId, gpu: usize) {
-        let lost: Vec<_> = self.current_of(file).filter(|(key, _)| key.1 == gpu).map(|(_, &id)| id).collect();
+    /// Evicts the sealed files on a GPU that no client is using, except those that `keeps` selects.
+    pub(super) fn vacate(&mut self, gpu: usize, keeps: impl Fn(&AllocationSpec) -> bool) {
+        let idle = self.allocations.iter().filter(|(_, entry)| entry.gpu == gpu && entry.is_evictable());
+        let leaving: Vec<_> = idle.filter(|(_, entry)| !keeps(&entry.spec)).map(|(&id, _)| id).collect();
+        leaving.into_iter().for_each(|id| self.remove(id));
+    }
+
+    /// Invalidates one user's allocations for a file on a GPU.
+    pub(super) fn invalidate_file(&mut self, file: LocalFileId, gpu: usize, user: u32) {
+        let lost: Vec<_> = self
+            .current_of(file)
+            .filter(|(key, _)| key.1 == gpu && key.3 == user)
+            .map(|(_, &id)| id)
+            .collect();
         lost.into_iter().for_each(|id| self.invalidate(id));
     }
 
@@ -377,7 +392,7 @@ mod tests {
             file: LocalFileId { device: (0, 9), ino },
             version,
             size,
-            owner: 7,
+            user: 7,
             name: ino.to_string(),
         }
     }
@@ -446,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn buffers_are_evicted_after_sealed_files() {
+    fn buffers_are_never_evicted() {
         let mut table = table(2);
         let buffer = AllocationSpec { version: None, ..wanted(1, 1) };
         acquire(&mut table, 1, &buffer).and_then(|_| acquire(&mut table, 1, &wanted(2, 1))).expect("room");
@@ -455,22 +470,35 @@ mod tests {
         table.disconnect(GpuClientId(1));
         acquire(&mut table, 2, &wanted(3, 1)).expect("room");
         assert_eq!(table.removed(), [2]);
-        acquire(&mut table, 2, &wanted(4, 1)).expect("room");
-        assert_eq!((table.removed(), table.buffer(buffer.file)), (vec![1], None));
+        let refused = AllocationError::InUse { wanted: UNIT_BYTES, free: 0 };
+        assert_eq!(acquire(&mut table, 2, &wanted(4, 1)), Err(refused));
+        table.vacate(GPU, |_| false);
+        assert_eq!((table.removed(), table.buffer(buffer.file)), (vec![], Some((GPU, buffer))));
+    }
+
+    #[test]
+    fn vacating_keeps_files_that_are_named_or_in_use() {
+        let mut table = table(3);
+        for file in [1, 2, 3] {
+            assert_eq!(acquire(&mut table, file, &wanted(file, 1)), Ok(file));
+        }
+        (2..=3).for_each(|program| table.disconnect(GpuClientId(program)));
+        table.vacate(GPU, |spec| spec.name == "2");
+        assert_eq!(table.removed(), [3]);
     }
 
     #[test]
     fn drain_removes_allocations_in_use() {
         let mut table = table(2);
         assert_eq!(acquire(&mut table, 1, &wanted(1, 1)), Ok(1));
-        assert_eq!(table.emptiest(), Some(1));
+        assert_eq!(table.emptiest(|_| true), Some(1));
         table.drain(GPU, true);
         assert_eq!(
             (table.removed(), acquire(&mut table, 1, &wanted(1, 1))),
             (vec![1], Err(AllocationError::Drained))
         );
         table.drain(1, true);
-        assert_eq!(table.emptiest(), None);
+        assert_eq!(table.emptiest(|_| true), None);
         table.drain(GPU, false);
         assert_eq!(acquire(&mut table, 1, &wanted(1, 1)), Ok(1));
         table.disconnect(GpuClientId(1));

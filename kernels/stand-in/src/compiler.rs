@@ -170,6 +170,15 @@ fn copy(from: &[u8], to: *mut u8) {
     unsafe { to.copy_from_nonoverlapping(from.as_ptr(), from.len()) }
 }
 
+/// Makes each array in dynamic shared memory an alias of `kos_dynamic` in `kernel.h`.
+fn bind_dynamic_arrays(text: &str) -> String {
+    let statements = text.split(';').map(|statement| match statement.split_once("extern __shared__") {
+        Some((before, array)) => format!("{before}extern{array} asm(\"kos_dynamic\")"),
+        None => statement.to_owned(),
+    });
+    statements.collect::<Vec<_>>().join(";")
+}
+
 impl SimulatedProgram {
     /// Compiles the program with clang, and returns whether that succeeded.
     fn compile(&mut self) -> io::Result<bool> {
@@ -179,7 +188,7 @@ impl SimulatedProgram {
             fs::write(dir.join(header), "")?;
         }
         let library = dir.join("library");
-        let mut text = [PRELUDE, &self.text].concat();
+        let mut text = [PRELUDE, &bind_dynamic_arrays(&self.text)].concat();
         for entry in &self.entries {
             let (name, has_barrier) = (format!("kos_kernel_{entry}"), self.text.contains("__syncthreads"));
             text += &format!(

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::slice;
 
 use cudarc::driver::sys::CUresult::{self, *};
-use cudarc::driver::sys::{CU_MEMHOSTREGISTER_READ_ONLY, CUdevice_attribute};
+use cudarc::driver::sys::{CU_MEMHOSTREGISTER_READ_ONLY, CUdevice_attribute, CUfunction_attribute};
 
 use crate::compiler::MAGIC;
 use crate::device::{self, Kernel, SimulatedGpu, StreamOperation};
@@ -17,6 +17,9 @@ const FREE_BYTES: usize = 1 << 30;
 /// The size that is reported for every global variable. It is fixed because `dlsym` does not return a
 /// symbol's size. The only variable that is ever looked up is `kos_part`, which holds two `uint3` values.
 const VARIABLE_BYTES: usize = 24;
+/// The dynamic shared memory that an H200 gives a block by default, and on request.
+const SHARED_BYTES: c_int = 48 << 10;
+const SHARED_BYTES_MAX: c_int = 227 << 10;
 
 /// Runs `work` as the body of a driver call, unless the test injects a failure or simulates a lost GPU.
 /// `function` is the call's name.
@@ -261,6 +264,24 @@ extern "C" fn cuModuleGetGlobal_v2(
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn cuFuncGetAttribute(
+    value: *mut c_int,
+    which: CUfunction_attribute,
+    _kernel: &Kernel,
+) -> CUresult {
+    assert_eq!(which, CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES);
+    infallible_call("cuFuncGetAttribute", |_| put(value, SHARED_BYTES))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn cuFuncSetAttribute(_kernel: &Kernel, which: CUfunction_attribute, value: c_int) -> CUresult {
+    assert_eq!(which, CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES);
+    api_call("cuFuncSetAttribute", |_| {
+        if value > SHARED_BYTES_MAX { CUDA_ERROR_INVALID_VALUE } else { CUDA_SUCCESS }
+    })
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn cuLaunchKernel(
     kernel: &'static Kernel,
     grid_x: c_uint,
@@ -276,7 +297,8 @@ extern "C" fn cuLaunchKernel(
 ) -> CUresult {
     let (grid, block) = ([grid_x, grid_y, grid_z], [block_x, block_y, block_z]);
     api_call("cuLaunchKernel", |device| {
-        assert!(shared_bytes == 0 && extra.is_null(), "unsupported launch options");
+        assert!(extra.is_null(), "unsupported launch options");
+        assert_eq!(shared_bytes, setting("shared").unwrap_or(0), "dynamic shared memory");
         if grid.iter().chain(&block).any(|&extent| extent == 0) {
             return CUDA_ERROR_INVALID_VALUE;
         }

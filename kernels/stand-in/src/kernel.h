@@ -6,6 +6,7 @@ struct dim3 {
     unsigned x, y, z;
     constexpr dim3(unsigned x = 1, unsigned y = 1, unsigned z = 1) : x(x), y(y), z(z) {}
 };
+struct alignas(16) float4 { float x, y, z, w; };
 #define __global__
 #define __device__
 #define __constant__
@@ -18,6 +19,7 @@ extern "C" {
 int printf(const char *, ...);
 float expf(float), fabsf(float), logf(float), sinf(float), sqrtf(float);
 void (*kos_barrier)();
+alignas(16) char kos_dynamic[227 << 10];
 }
 #define __syncthreads() kos_barrier()
 #define __int_as_float(bits) __builtin_bit_cast(float, bits)

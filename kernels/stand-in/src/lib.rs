@@ -10,6 +10,7 @@
 //! - `fail=cuMemAlloc_v2:3`: the third call of that function fails.
 //! - `free=1000`: the number of free bytes of GPU memory.
 //! - `refused=2`: the first two attempts to pin host memory fail.
+//! - `shared=1024`: the bytes of dynamic shared memory that a launch must request. The default is 0.
 //! - `architecture=80`: the GPU's compute capability.
 //! - `version=12`: the newest major CUDA version that the driver supports.
 //! - `makes=75`: the architecture that the compiler supports.

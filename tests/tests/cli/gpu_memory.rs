@@ -3,16 +3,17 @@
 //! No GPU is needed. The device node is fake, and `mover.py` replaces the helper process that calls CUDA.
 //! That script uses in-memory files as GPU memory.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{FileExt, MetadataExt, chown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
 use kos_tests::{Rng, binary, repository, wait_for};
+use rustix::fs::{Mode, OFlags};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, connect, recvmsg, sendmsg,
@@ -150,7 +151,7 @@ impl GpuTestClient {
     }
 
     fn request(&self, request: &str, files: &[BorrowedFd<'_>]) -> (String, Option<File>) {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(files.is_empty() || control.push(SendAncillaryMessage::ScmRights(files)));
         sendmsg(&self.0, &[IoSlice::new(request.as_bytes())], &mut control, SendFlags::NOSIGNAL)
@@ -247,14 +248,19 @@ fn concurrent_requests_share_one_load() {
 }
 
 #[test]
-fn only_the_owner_and_root_get_memory_and_only_of_sealed_files_here() {
+fn each_user_gets_a_separate_copy_and_only_of_sealed_files_here() {
     let machine = GpuNode::with_capacity(8);
-    machine.write_sealed("model", UNIT);
+    let data = machine.write_sealed("model", UNIT);
     let (file, user) = (machine.open("model"), GpuTestClient::connect_as_user(&machine.socket()));
-    assert!(user.refused(&file).contains("only the file's owner"));
+    let owners = machine.client().take(&file);
+    let colleagues = user.take(&file);
+    assert!(bytes(&colleagues, UNIT) == data);
+    colleagues.write_all_at(b"changed", 0).expect("write");
+    assert!(bytes(&owners, UNIT) == data);
+    let path_only = rustix::fs::open(machine.place.mem("model"), OFlags::PATH, Mode::empty()).expect("open");
+    assert!(user.refused(&path_only.into()).contains("open for reading"));
     chown(machine.place.mem("model"), Some(USER), None).expect("chown");
-    user.take(&file);
-    machine.client().take(&file);
+    assert_eq!(allocation_id(&user.take(&file)), allocation_id(&machine.client().take(&file)), "root's copy");
     machine.place.write("changes", b"words");
     assert!(machine.client().refused(&machine.open("changes")).contains("kos seal"));
     let other = File::open("/proc/self/exe").expect("open");
@@ -443,4 +449,130 @@ fn machine_without_gpu_has_no_gpu_tier() {
         assert_eq!(fs::read_to_string(env.mount().join("sys/gpu-memory")).expect("reads"), "");
     }
     env.kos(&["down"], 0);
+}
+
+/// Creates a buffer of one unit for a new file, and disconnects.
+fn create_buffer(machine: &GpuNode, name: &str) -> String {
+    let file = File::create(machine.place.mem(name)).expect("create");
+    machine.client().request(&format!("create {GPU} {UNIT}"), &[file.as_fd()]).0
+}
+
+#[test]
+fn unsealed_buffer_is_kept_until_its_file_is_deleted() {
+    let machine = GpuNode::with_capacity(1);
+    assert!(create_buffer(&machine, "first").starts_with("memory"));
+    machine.client().take(&machine.open("first")).write_all_at(b"only here", 0).expect("write");
+    wait_for("the disconnection", || resident_files(&machine) == [("first".to_owned(), 0)]);
+    assert!(create_buffer(&machine, "second").contains("seal or delete the buffers"));
+    fs::rename(machine.place.mem("first"), machine.place.mem("renamed")).expect("rename");
+    assert!(create_buffer(&machine, "second").contains("seal or delete the buffers"));
+    assert_eq!(bytes(&machine.client().take(&machine.open("renamed")), 9), b"only here");
+    let user = GpuTestClient::connect_as_user(&machine.socket());
+    assert!(user.refused(&machine.open("renamed")).contains("only the file's owner"));
+
+    fs::remove_file(machine.place.mem("renamed")).expect("remove");
+    wait_for("room", || create_buffer(&machine, "second").starts_with("memory"));
+    fs::remove_file(machine.place.mem("second")).expect("remove");
+    wait_for("the buffer to be freed", || resident_files(&machine).is_empty());
+}
+
+/// Returns the name of each file in GPU memory, with the number of its clients.
+fn resident_files(machine: &GpuNode) -> Vec<(String, usize)> {
+    let (response, report) = machine.client().request("status", &[]);
+    let length = response.strip_prefix("status ").and_then(|length| length.parse().ok()).expect("a length");
+    let text = String::from_utf8(bytes(&report.expect("a report"), length)).expect("text");
+    let file = |line: &str| {
+        let clients = line.strip_prefix("file ")?.split(' ').nth(2)?.parse().ok()?;
+        Some((line.rsplit('/').next()?.to_owned(), clients))
+    };
+    text.lines().filter_map(file).collect()
+}
+
+#[test]
+fn job_with_a_whole_gpu_keeps_only_its_inputs_and_stops_preloading() {
+    let machine = GpuNode::with_capacity(8);
+    for dir in ["inputs", "preloaded"] {
+        fs::create_dir(machine.place.mem(dir)).expect("mkdir");
+    }
+    let preloaded = machine.place.mem("preloaded");
+    rustix::fs::setxattr(&preloaded, "user.kos.tier", b"gpu", rustix::fs::XattrFlags::empty()).expect("tier");
+    for name in ["inputs/model", "inputs-other"] {
+        machine.write_sealed(name, UNIT);
+        machine.client().take(&machine.open(name));
+    }
+    wait_for("the disconnections", || resident_files(&machine).iter().all(|(_, clients)| *clients == 0));
+    let submit = |options: &[&str], script: &str| {
+        let mut command = machine.place.command();
+        command.arg("submit").arg("--mount").arg(machine.place.mount()).arg("--wait").args(options);
+        command.args(["--", "sh", "-c", script]);
+        expect(command, 0);
+    };
+    submit(&["--gpus=0.5"], "true");
+    assert_eq!(resident_files(&machine).len(), 2, "a job with a share of the GPU evicts nothing");
+    let options = ["--gpus=1", "--reads=/kos/mem/inputs", "--writes=/kos/mem/preloaded"];
+    submit(&options, "echo 1 >/kos/mem/preloaded/during; sleep 2");
+    machine.place.write("preloaded/after", b"2");
+    // Files are preloaded in order, so the first file has been skipped when the second is there.
+    wait_for("the preload", || resident_files(&machine).contains(&("after".to_owned(), 0)));
+    let mut names: Vec<_> = resident_files(&machine).into_iter().map(|(name, _)| name).collect();
+    names.sort();
+    assert_eq!(names, ["after", "model"]);
+}
+
+/// Asks the service to store `contents` as `name`, through a temporary file of `USER`. Returns the first response.
+fn start_checkpoint(
+    machine: &GpuNode,
+    client: &GpuTestClient,
+    temporary: &str,
+    name: &str,
+    contents: &[u8],
+) -> String {
+    let memory = File::from(rustix::fs::memfd_create("gpu", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"));
+    memory.write_all_at(contents, 0).expect("write");
+    let file = File::create(machine.place.mem(temporary)).expect("create");
+    chown(machine.place.mem(temporary), Some(USER), None).expect("chown");
+    let request = format!("store {GPU} {} {temporary} {name}/", contents.len());
+    client.request(&request, &[file.as_fd(), machine.open("").as_fd(), memory.as_fd()]).0
+}
+
+#[test]
+fn checkpoint_is_renamed_with_the_permissions_of_its_client() {
+    let machine = GpuNode::with_capacity(1);
+    machine.place.write("roots", b"kept");
+    fs::set_permissions(machine.place.mem(""), Permissions::from_mode(0o1777)).expect("chmod");
+    let user = GpuTestClient::connect_as_user(&machine.socket());
+    assert_eq!(start_checkpoint(&machine, &user, ".kos-save-1", "roots", b"new"), "accepted");
+    assert!(user.receive().0.contains("not permitted"));
+    assert_eq!(machine.place.read("roots"), b"kept");
+    assert!(!machine.place.mem(".kos-save-1").exists());
+    for (temporary, name) in [("plain", "own"), (".kos-save-2", "../own")] {
+        assert!(
+            start_checkpoint(&machine, &user, temporary, name, b"new")
+                .contains("must be in the given directory")
+        );
+    }
+    assert_eq!(start_checkpoint(&machine, &user, ".kos-save-3", "own", b"new"), "accepted");
+    assert_eq!(user.receive().0, "done");
+    assert_eq!(machine.place.read("own"), b"new");
+}
+
+#[test]
+fn kos_down_waits_for_the_checkpoint_of_a_program_that_has_ended() {
+    let machine = GpuNode::with_capacity(1);
+    machine.set_mover_behavior("slow");
+    assert_eq!(start_checkpoint(&machine, &machine.client(), ".kos-save-1", "last", b"weights"), "accepted");
+    machine.place.kos(&["down"], 0);
+    machine.up(&[]);
+    assert_eq!(machine.place.read("last"), b"weights");
+}
+
+#[test]
+fn one_helper_serves_consecutive_requests() {
+    let machine = GpuNode::with_capacity(2);
+    let helpers = ["a", "bb"].map(|name| {
+        machine.write_sealed(name, UNIT);
+        machine.client().take(&machine.open(name));
+        fs::read_to_string(machine.mover.join("pid")).expect("pid")
+    });
+    assert_eq!(helpers[0], helpers[1]);
 }

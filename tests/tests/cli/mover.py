@@ -4,7 +4,7 @@ orders in `orders` and its process in `pid`, and finds in `wish` what is to go w
 
 import os
 import socket
-import sys
+import threading
 import time
 from pathlib import Path
 
@@ -17,10 +17,9 @@ def copy(source: int, target: int, size: int) -> None:
         os.pwrite(target, os.pread(source, min(PART, size - at), at), at)
 
 
-def main() -> None:
+def serve(order: bytes, files: list[int]) -> None:
     place = Path(os.environ["MOVER"])
-    holder = socket.socket(fileno=0)
-    order, files, _, _ = socket.recv_fds(holder, 4096, 2)
+    holder = socket.socket(fileno=files.pop())
     word, size = order.decode().split()
     (place / "pid").write_text(str(os.getpid()))
     with (place / "orders").open("a") as orders:
@@ -29,7 +28,7 @@ def main() -> None:
     if wish == "hang":
         time.sleep(1000)
     if wish == "die":
-        sys.exit(1)
+        os._exit(1)
     if wish == "fail":
         holder.send(b"error the test wants it")
         return
@@ -38,6 +37,7 @@ def main() -> None:
     if word == "save":
         copy(files[1], files[0], int(size))
         os.fsync(files[0])
+        os.close(files[0])
         holder.send(b"done")
         return
     memory = os.memfd_create("gpu")
@@ -45,7 +45,14 @@ def main() -> None:
     os.truncate(memory, total)
     if word == "load":
         copy(files[0], memory, int(size))
+        os.close(files[0])
     socket.send_fds(holder, [f"memory {total}".encode()], [memory])
+
+
+def main() -> None:
+    with socket.socket(fileno=0) as requests:
+        while (received := socket.recv_fds(requests, 4096, 3))[0]:
+            threading.Thread(target=serve, args=received[:2], daemon=True).start()
 
 
 main()

@@ -5,7 +5,7 @@ use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::DataDir;
 use crate::process::daemon;
 use crate::process::launch::spawn;
-use kos_kernels::gpu_memory::{socket, status};
+use kos_kernels::gpu_memory::{pending_checkpoints, socket, status};
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::fs;
@@ -85,9 +85,18 @@ pub(crate) fn stop(data_dir: &DataDir) -> Outcome<bool> {
     if pids.is_empty() {
         return Ok(false);
     }
-    let started = Instant::now();
+    let socket = socket(&data_dir.path);
+    let mut started = Instant::now();
+    let mut has_waited = false;
     pids.iter().try_for_each(|&pid| daemon::signal(pid, data_dir, Signal::TERM)).map_err(failed)?;
     while !daemon::gpu_memory(data_dir).map_err(failed)?.is_empty() {
+        // A service that does not answer gets no more time.
+        if socket.as_ref().is_ok_and(|socket| pending_checkpoints(socket).is_ok_and(|count| count > 0)) {
+            if !std::mem::replace(&mut has_waited, true) {
+                print_line("waiting until the checkpoints from kosfs.gpu.save are stored");
+            }
+            started = Instant::now();
+        }
         if started.elapsed() > STOP_TIMEOUT {
             return Err(Failure::new(format!(
                 "the process that holds GPU memory (pid {}) did not exit; see the node's log",

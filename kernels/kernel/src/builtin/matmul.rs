@@ -1,8 +1,18 @@
 //! `matmul(a, b, c, m, k, n)` stores in c the product of a (m × k) and b (k × n). All matrices are row-major.
 
-use super::{BuiltinKernel, Element, chunk_len, file_parameter, in_parallel, scalar_parameter, typed_name};
+use super::{
+    BuiltinKernel, Element, GpuVersion, chunk_len, file_parameter, in_parallel, scalar_parameter, typed_name,
+};
 use crate::KernelError;
 use crate::manifest::Direction::{In, Out};
+use crate::manifest::{Manifest, Parameter, Source};
+use crate::registry::RegistryKernel;
+use crate::values::KernelArguments;
+
+/// The side of the square part of the product that one block of a GPU computes.
+const TILE: usize = 64;
+/// The dimensions of a block. They must match `SIDE` in `matmul.cu`.
+const BLOCK: [u32; 3] = [16, 16, 1];
 
 /// An element type that the `matrixmultiply` crate supports.
 pub(super) trait Factor: Element {
@@ -49,21 +59,10 @@ factor!(f64, matrixmultiply::dgemm);
 pub(super) fn matmul<T: Factor>() -> BuiltinKernel {
     BuiltinKernel {
         name: typed_name::<T>("matmul"),
-        parameters: vec![
-            file_parameter::<T>("a", In, &["m", "k"]),
-            file_parameter::<T>("b", In, &["k", "n"]),
-            file_parameter::<T>("c", Out, &["m", "n"]),
-            scalar_parameter::<u64>("m"),
-            scalar_parameter::<u64>("k"),
-            scalar_parameter::<u64>("n"),
-        ],
+        parameters: parameters::<T>(),
+        for_gpu: Some(for_gpu::<T>),
         run: |values| {
-            // The shapes were checked against the file sizes, so the products of these dimensions cannot
-            // overflow.
-            let [m, k, n] = [3, 4, 5].map(|at| values.number::<u64>(at) as usize);
-            if m == 0 || k == 0 || n == 0 {
-                return Err(KernelError::new("m, k and n must be greater than 0"));
-            }
+            let [m, k, n] = dimensions(values)?;
             let (a, b, c) = (values.read::<T>(0)?, values.read::<T>(1)?, values.write::<T>(2)?);
             let rows = chunk_len(m);
             let parts = a[..m * k].chunks(rows * k).zip(c[..m * n].chunks_mut(rows * n));
@@ -71,4 +70,39 @@ pub(super) fn matmul<T: Factor>() -> BuiltinKernel {
             Ok(())
         },
     }
+}
+
+fn parameters<T: Factor>() -> Vec<Parameter> {
+    vec![
+        file_parameter::<T>("a", In, &["m", "k"]),
+        file_parameter::<T>("b", In, &["k", "n"]),
+        file_parameter::<T>("c", Out, &["m", "n"]),
+        scalar_parameter::<u64>("m"),
+        scalar_parameter::<u64>("k"),
+        scalar_parameter::<u64>("n"),
+    ]
+}
+
+/// Returns m, k and n. The shapes were checked against the file sizes, so their products cannot overflow.
+fn dimensions(values: &KernelArguments) -> Result<[usize; 3], KernelError> {
+    let all = [3, 4, 5].map(|at| values.number::<u64>(at) as usize);
+    if all.contains(&0) { Err(KernelError::new("m, k and n must be greater than 0")) } else { Ok(all) }
+}
+
+fn for_gpu<T: Factor>(values: &KernelArguments) -> Result<GpuVersion, KernelError> {
+    let [m, _, n] = dimensions(values)?;
+    // This fails if the product is also a factor, which blocks would overwrite while others read it.
+    values.read::<T>(2)?;
+    let blocks = u32::try_from(m.div_ceil(TILE) * n.div_ceil(TILE))
+        .map_err(|_| KernelError::new(format!("a product of {m} by {n} elements is too large for a GPU")))?;
+    let manifest = Manifest {
+        entry: "matmul".to_owned(),
+        source: Source { cuda: Some("matmul.cu".to_owned()), ..Source::default() },
+        split: None,
+        shared_bytes: None,
+        arguments: parameters::<T>(),
+    };
+    let text =
+        format!("#define T {}\n#define TILE {TILE}\n{}", T::NUMBER.c_type(), include_str!("matmul.cu"));
+    Ok(GpuVersion { kernel: RegistryKernel::built_in(manifest, text), grid: [blocks, 1, 1], block: BLOCK })
 }

@@ -4,7 +4,8 @@
 //! accessed as a separate Rust slice.
 //!
 //! The `vector` module has the kernels that make a single pass over their data. The modules `matmul` and
-//! `sort` have one kernel each.
+//! `sort` have one kernel each. Only `matmul` also runs on GPUs, because the others take less time on CPUs than
+//! copying their files to a GPU does.
 
 mod matmul;
 mod sort;
@@ -14,6 +15,7 @@ use std::cmp::Ordering;
 use std::thread;
 
 use super::manifest::{Direction, Extent, Number, Parameter};
+use super::registry::RegistryKernel;
 use super::values::KernelArguments;
 use super::{KernelError, cores};
 
@@ -22,6 +24,14 @@ pub(super) struct BuiltinKernel {
     name: String,
     pub(super) parameters: Vec<Parameter>,
     pub(super) run: fn(&KernelArguments) -> Result<(), KernelError>,
+    pub(super) for_gpu: Option<fn(&KernelArguments) -> Result<GpuVersion, KernelError>>,
+}
+
+/// The CUDA version of a built-in kernel, with the launch dimensions for the given arguments.
+pub(super) struct GpuVersion {
+    pub(super) kernel: RegistryKernel,
+    pub(super) grid: [u32; 3],
+    pub(super) block: [u32; 3],
 }
 
 /// A numeric type that can be stored in a mapped file. Every bit pattern must be a valid value.

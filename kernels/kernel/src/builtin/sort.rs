@@ -10,6 +10,7 @@ pub(super) fn sort<T: Element>() -> BuiltinKernel {
     BuiltinKernel {
         name: typed_name::<T>("sort"),
         parameters: vec![file_parameter::<T>("x", InOut, &[])],
+        for_gpu: None,
         run: |values| {
             parallel_sort(values.write::<T>(0)?, cores());
             Ok(())

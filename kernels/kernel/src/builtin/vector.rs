@@ -15,6 +15,7 @@ pub(super) fn copy() -> BuiltinKernel {
     BuiltinKernel {
         name: "copy".to_owned(),
         parameters: vec![file_parameter::<u8>("from", In, &[]), file_parameter::<u8>("to", Out, &[])],
+        for_gpu: None,
         run: |values| {
             let (from, to) = (values.read::<u8>(0)?, values.write::<u8>(1)?);
             let to = checked_prefix("to", to, from.len())?;
@@ -30,6 +31,7 @@ pub(super) fn fill<T: Element>() -> BuiltinKernel {
     BuiltinKernel {
         name: typed_name::<T>("fill"),
         parameters: vec![file_parameter::<T>("x", Out, &[]), scalar_parameter::<T>("value")],
+        for_gpu: None,
         run: |values| {
             let (x, value) = (values.write::<T>(0)?, values.number::<T>(1));
             in_parallel(x.chunks_mut(chunk_len(x.len())), |x| x.fill(value));
@@ -47,6 +49,7 @@ pub(super) fn axpy<T: Element + Mul<Output = T> + Add<Output = T>>() -> BuiltinK
             file_parameter::<T>("x", In, &[]),
             file_parameter::<T>("y", InOut, &[]),
         ],
+        for_gpu: None,
         run: |values| {
             let (a, x, y) = (values.number::<T>(0), values.read::<T>(1)?, values.write::<T>(2)?);
             let y = checked_prefix("y", y, x.len())?;
@@ -64,6 +67,7 @@ pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -
     BuiltinKernel {
         name: typed_name::<T>("reduce"),
         parameters: vec![file_parameter::<T>("x", In, &[]), file_parameter::<S>("sum", Out, &[])],
+        for_gpu: None,
         run: |values| {
             let (x, sum) = (values.read::<T>(0)?, values.write::<S>(1)?);
             let parts = in_parallel(x.chunks(chunk_len(x.len())), |x| {
@@ -91,6 +95,7 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> BuiltinKernel {
             scalar_parameter::<f64>("low"),
             scalar_parameter::<f64>("high"),
         ],
+        for_gpu: None,
         run: |values| {
             let (x, counts) = (values.read::<T>(0)?, values.write::<u64>(1)?);
             let (low, high) = (values.number::<f64>(2), values.number::<f64>(3));

@@ -10,6 +10,7 @@ use rustix::process::geteuid;
 
 use super::cache::{self, CompileCache};
 use super::{casts, translate};
+use crate::cuda_source::CudaTarget;
 use crate::manifest::Manifest;
 use crate::registry::RegistryKernel;
 use crate::{KernelError, cuda_source};
@@ -44,7 +45,7 @@ pub(super) fn library(kernel: &RegistryKernel, block: [u32; 3]) -> Result<File, 
             ));
         }
     };
-    let text = kernel.text(file)?;
+    let text = &kernel.text(file)?;
     let compiler =
         find_in_path("clang").ok_or_else(|| KernelError::new("clang is missing: apt-get install clang"))?;
     let build = ClangBuild { compiler, file, is_cuda, block, manifest };
@@ -138,7 +139,7 @@ impl ClangBuild<'_> {
         let Some((_, text)) = text.split_once(MARK).filter(|_| succeeded) else {
             return Ok((diagnostics, false));
         };
-        if let Some(why) = cuda_source::find_unsupported(self.file, text, false) {
+        if let Some(why) = cuda_source::find_unsupported(self.file, text, CudaTarget::Cpu) {
             return Ok((why.into_bytes(), false));
         }
         let mut last = (diagnostics, false);

@@ -69,13 +69,15 @@ impl GpuCompiler {
         let manifest = &kernel.manifest;
         let file = manifest.source.cuda.as_deref().unwrap_or_default();
         let prelude = if is_part { [PRELUDE, PART].concat() } else { PRELUDE.to_owned() };
-        let kernel_text = kernel.text(file)?;
+        let kernel_text = &kernel.text(file)?;
         let text = prelude + &text(manifest, file, kernel_text);
         let registers = registers(block);
         let source = NvrtcInput { file, text: &text, entry: &manifest.entry, registers };
         let key = key([&*self.target(), &format!("{registers:?}"), &manifest.entry, &text]);
         let mut library = get_or_compile(&kernel.dir, file, &key, |library| {
-            if let Some(why) = cuda_source::find_unsupported(file, kernel_text, true) {
+            if let Some(why) =
+                cuda_source::find_unsupported(file, kernel_text, cuda_source::CudaTarget::Nvidia)
+            {
                 return Ok((why.into_bytes(), false));
             }
             let (diagnostics, compiled) = nvrtc::compile(&self.architecture, &source)?;
@@ -96,13 +98,25 @@ impl GpuCompiler {
 /// Each GPU works on its own copy of the files, so atomic updates from different GPUs would be lost.
 pub(super) fn check_splittable(kernel: &RegistryKernel) -> Result<(), KernelError> {
     let file = kernel.manifest.source.cuda.as_deref().unwrap_or_default();
-    let mut words = kernel.text(file)?.split("atomic").skip(1);
-    if words.any(|rest| rest.starts_with(|first: char| first.is_ascii_uppercase())) {
+    let text = kernel.text(file)?;
+    let mut words = text.split("atomic").skip(1);
+    if words.any(|rest| rest.starts_with(|first: char| first.is_ascii_uppercase()))
+        || text.contains("/atomic>")
+    {
         return Err(KernelError::new(format!(
             "{file} uses atomic functions, so it cannot be split on GPUs: remove `parts`"
         )));
     }
     Ok(())
+}
+
+/// Returns whether the kernel declares an array in dynamic shared memory.
+pub(super) fn has_dynamic_shared_memory(kernel: &RegistryKernel) -> Result<bool, KernelError> {
+    let text = kernel.text(kernel.manifest.source.cuda.as_deref().unwrap_or_default())?;
+    // The two words may come in either order, with an alignment between them.
+    Ok(text
+        .split([';', '{', '}'])
+        .any(|statement| statement.contains("extern") && statement.contains("__shared__")))
 }
 
 /// Returns the per-thread register limit for a block size, or `None` if the block is small enough to need no

@@ -110,6 +110,34 @@ impl Cuda {
 pub(super) struct LoadedKernel {
     module: sys::CUmodule,
     function: sys::CUfunction,
+    /// The size of each block's dynamic shared memory.
+    shared_bytes: u32,
+}
+
+impl LoadedKernel {
+    /// Gives each block dynamic shared memory. Without a size, a block gets as much as every GPU allows, which is
+    /// 48 KiB less the kernel's static shared memory.
+    pub(super) fn reserve_shared_memory(&mut self, bytes: Option<u32>) -> Result<(), KernelError> {
+        let limit = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
+        self.shared_bytes = if let Some(bytes) = bytes {
+            let what = format!("shared_bytes = {bytes} in kernel.toml is more than this GPU has");
+            // SAFETY: the function's module is never unloaded.
+            let set = unsafe {
+                sys::cuFuncSetAttribute(self.function, limit, bytes.try_into().unwrap_or(c_int::MAX))
+            };
+            check(&what, set.result())?;
+            bytes
+        } else {
+            let mut bytes = 0;
+            // SAFETY: the function's module is never unloaded, and the driver writes one integer.
+            check(
+                "shared memory",
+                unsafe { sys::cuFuncGetAttribute(&raw mut bytes, limit, self.function) }.result(),
+            )?;
+            bytes.cast_unsigned()
+        };
+        Ok(())
+    }
 }
 
 /// The address of a GPU memory allocation that is private to this process. The memory is freed on drop.
@@ -123,7 +151,7 @@ impl Drop for DeviceBuffer {
     }
 }
 
-/// A CUDA stream that belongs to one thread. Each method waits for its operation to complete. Addresses of
+/// A CUDA stream that belongs to one thread. Methods wait for their operation unless they say otherwise. Addresses of
 /// type `u64` refer to GPU memory.
 pub(super) struct CudaStream<'a> {
     pub(super) gpu: &'a Cuda,
@@ -150,10 +178,23 @@ impl CudaStream<'_> {
     }
 
     pub(super) fn upload(&self, from: &[u8], to: u64) -> Result<(), KernelError> {
-        // SAFETY: the caller's GPU allocation is large enough, and the host buffer stays borrowed until the
-        // stream is synchronized.
+        // SAFETY: the host buffer stays borrowed until `wait` returns.
+        unsafe { self.start_upload(from, to) }.and_then(|()| self.wait())
+    }
+
+    /// Queues a copy to the GPU, without waiting for it.
+    ///
+    /// # Safety
+    /// `from` must stay allocated and unchanged until `wait` has been called.
+    pub(super) unsafe fn start_upload(&self, from: &[u8], to: u64) -> Result<(), KernelError> {
+        // SAFETY: the caller's GPU allocation is large enough, and the caller keeps the host buffer.
         let sent = unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.as_ptr().cast(), from.len(), self.stream) };
-        self.synchronize("copy to the device", sent.result())
+        check("copy to the device", sent.result())
+    }
+
+    /// Waits for the copies that `start_upload` has queued.
+    pub(super) fn wait(&self) -> Result<(), KernelError> {
+        self.synchronize("copy to the device", Ok(()))
     }
 
     pub(super) fn download(&self, from: u64, to: &mut [u8]) -> Result<(), KernelError> {
@@ -187,7 +228,7 @@ impl CudaStream<'_> {
         check("load the kernel", unsafe {
             result::module::load_data(code.as_ptr().cast()).and_then(|module| {
                 let function = result::module::get_function(module, name.to_owned())?;
-                Ok(LoadedKernel { module, function })
+                Ok(LoadedKernel { module, function, shared_bytes: 0 })
             })
         })
     }
@@ -225,7 +266,14 @@ impl CudaStream<'_> {
         // SAFETY: the argument types were checked against the kernel's signature at compile time, and the
         // driver copies the values during this call.
         let launched = unsafe {
-            result::launch_kernel(kernel.function, grid.into(), block.into(), 0, self.stream, &mut pointers)
+            result::launch_kernel(
+                kernel.function,
+                grid.into(),
+                block.into(),
+                kernel.shared_bytes,
+                self.stream,
+                &mut pointers,
+            )
         };
         self.synchronize(&format!("launch of {grid:?} blocks of {block:?} threads"), launched)
     }

@@ -29,7 +29,7 @@ use compile::GpuCompiler;
 use cuda::Cuda;
 use stage::StagedArguments;
 
-pub(super) use mover::run as move_memory;
+pub(super) use mover::{serve_one_request, serve_requests};
 
 /// CUDA's limits on the number of blocks in each grid dimension. `DEPTH_MAX` limits the threads in a block's
 /// z dimension.
@@ -52,7 +52,10 @@ pub(super) fn run(
         return Ok(true);
     }
     let stream = gpu.stream()?;
-    let loaded = stream.load(&compiler.kernel(kernel, launch.block, is_part)?)?;
+    let mut loaded = stream.load(&compiler.kernel(kernel, launch.block, is_part)?)?;
+    if kernel.manifest.shared_bytes.is_some() || compile::has_dynamic_shared_memory(kernel)? {
+        loaded.reserve_shared_memory(kernel.manifest.shared_bytes)?;
+    }
     if is_part {
         stream.set_global(&loaded, c"kos_part", &[first, grid])?;
     }

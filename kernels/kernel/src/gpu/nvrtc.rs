@@ -2,8 +2,8 @@
 #![expect(unsafe_code, reason = "the compiler's interface is C")]
 
 use std::ffi::{CStr, CString, c_char, c_int};
-use std::io;
-use std::ptr;
+use std::path::{Path, PathBuf};
+use std::{fs, io, ptr};
 
 use cudarc::nvrtc::result::{NvrtcError, compile_program, get_program_log};
 use cudarc::nvrtc::sys::{self, nvrtcResult};
@@ -24,6 +24,10 @@ const HEADERS: [&CStr; 10] = [
     c"stdlib.h",
     c"string.h",
 ];
+
+/// The directories that may hold the CUDA toolkit's headers, relative to the directory of the compiler's library.
+/// NVIDIA's installer and its PyPI packages use the first, and Debian's packages use the second.
+const INCLUDE_DIRS: [&str; 2] = ["../include", "../../include"];
 
 /// The input of one compilation.
 #[derive(Debug)]
@@ -61,6 +65,17 @@ pub(super) fn architectures() -> Result<Vec<c_int>, KernelError> {
     Ok(all)
 }
 
+/// Returns the directory of the headers, such as `cuda_bf16.h`, that belong to the loaded compiler.
+fn include_dir() -> io::Result<Option<PathBuf>> {
+    let maps = fs::read("/proc/self/maps")?;
+    let maps = String::from_utf8_lossy(&maps);
+    let library = maps.lines().find(|line| line.contains("/libnvrtc.so"));
+    let dir = library.and_then(|line| Path::new(&line[line.find('/')?..]).parent());
+    Ok(dir.and_then(|dir| {
+        INCLUDE_DIRS.map(|at| dir.join(at)).into_iter().find(|dir| dir.join("cuda_fp16.h").exists())
+    }))
+}
+
 fn check_query(result: nvrtcResult) -> Result<(), KernelError> {
     result.result().map_err(|e| KernelError::new(format!("CUDA's compiler: {e}")))
 }
@@ -69,7 +84,7 @@ fn check_query(result: nvrtcResult) -> Result<(), KernelError> {
 /// name, a NUL byte and the machine code.
 pub(super) fn compile(architecture: &str, source: &NvrtcInput<'_>) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
     let program = NvrtcProgram::new(source)?;
-    let compiled = program.compile(architecture, source.registers);
+    let compiled = program.compile(architecture, source.registers, include_dir()?.as_deref());
     let diagnostics = program.log()?;
     match compiled {
         Ok(()) => Ok((diagnostics, Some(program.code()?))),
@@ -112,13 +127,21 @@ impl NvrtcProgram {
 
     /// Compiles machine code for exactly this architecture, so that the driver need not compile again at each
     /// launch.
-    fn compile(&self, architecture: &str, registers: Option<u32>) -> Result<(), NvrtcError> {
+    fn compile(
+        &self,
+        architecture: &str,
+        registers: Option<u32>,
+        include_dir: Option<&Path>,
+    ) -> Result<(), NvrtcError> {
         let mut options = vec![
             format!("--gpu-architecture={architecture}"),
             "--std=c++17".into(),
             "-default-device".into(),
         ];
         options.extend(registers.map(|count| format!("--maxrregcount={count}")));
+        // Since CUDA 13, CUB and the C++ standard library for GPUs are in the subdirectory `cccl`.
+        let dirs = include_dir.into_iter().flat_map(|dir| [dir.to_owned(), dir.join("cccl")]);
+        options.extend(dirs.map(|dir| format!("--include-path={}", dir.display())));
         // SAFETY: the handle was created by `new` and is valid until drop.
         unsafe { compile_program(self.program, &options) }
     }

@@ -15,7 +15,7 @@ use rustix::net::{
 
 /// The maximum length of a message's text.
 const BYTES_MAX: usize = 4096;
-const DESCRIPTORS_MAX: usize = 2;
+const DESCRIPTORS_MAX: usize = 3;
 
 /// Sets the socket's send and receive timeouts.
 pub(super) fn set_timeout(socket: BorrowedFd<'_>, time: Duration) -> io::Result<()> {

@@ -1,3 +1,5 @@
+// CUDA's own headers define some of the macros below again, with the same values.
+#pragma nv_diag_suppress 47
 // The driver's compiler has no headers: these are the words of them that kernels use on processors, too.
 typedef signed char int8_t;
 typedef unsigned char uint8_t;
@@ -63,7 +65,10 @@ template <class T, class U> struct kos_alike {
 };
 template <class T, class U> struct kos_alike<T *, U> { static constexpr bool value = false; };
 template <class T, class U> struct kos_alike<T, U *> { static constexpr bool value = false; };
-template <class T, class U> struct kos_alike<T *, U *> : kos_alike<T, U> {};
+// kernel.toml has no names for structures such as float4 and __half, so any file can be passed as an array of them.
+template <class T, class U, bool is_structure = __is_class(T)> struct kos_element : kos_alike<T, U> {};
+template <class T, class U> struct kos_element<T, U, true> { static constexpr bool value = true; };
+template <class T, class U> struct kos_alike<T *, U *> : kos_element<T, U> {};
 template <class...> struct kos_list {};
 template <class T, class U> struct kos_each { static constexpr bool value = false; };
 template <> struct kos_each<kos_list<>, kos_list<>> { static constexpr bool value = true; };

@@ -1,5 +1,5 @@
-//! A client of the GPU memory service, which caches files in GPU memory. A process that runs as a file's
-//! owner can map the cached copy instead of uploading the file.
+//! A client of the GPU memory service, which caches files in GPU memory. A process can map the cached copy
+//! instead of uploading the file.
 
 use std::fs::File;
 use std::io;
@@ -58,7 +58,7 @@ impl GpuMemoryClient {
     }
 
     /// Asks the service for its copy of a file in GPU memory, and maps that copy. Returns `None` if the
-    /// service declines, for example because the file is not sealed or belongs to another user.
+    /// service declines, for example because the file is not sealed.
     ///
     /// The connection must not be reused after an error, because responses may no longer match requests.
     pub(super) fn acquire(

@@ -11,7 +11,7 @@ use std::ptr;
 use super::cuda::{CudaStream, DeviceBuffer};
 use super::memory::SharedGpuMemory;
 use super::resident::{self, GpuMemoryClient};
-use super::transfer::{self, TransferRange};
+use super::transfer::{Copier, TransferRange};
 use crate::KernelError;
 use crate::manifest::{Direction, Parameter};
 use crate::values::{ArgumentView, KernelArguments};
@@ -71,6 +71,7 @@ impl StagedFile<'_> {
 /// The arguments of one launch, with GPU memory allocated for every file.
 pub(super) struct StagedArguments<'a> {
     stream: &'a CudaStream<'a>,
+    copier: Copier<'a>,
     files: Vec<StagedFile<'a>>,
     arguments: Vec<u64>,
     /// The connection to the GPU memory service. While it is open, the service keeps the files that it
@@ -124,7 +125,7 @@ impl<'a> StagedArguments<'a> {
             ArgumentView::MappedFile { id, .. } => addresses[&id],
         };
         let arguments = values.arguments().map(word).collect();
-        Ok(Self { stream, files: staged, arguments, _service: service })
+        Ok(Self { stream, copier: Copier::new(stream.gpu), files: staged, arguments, _service: service })
     }
 
     /// Returns the launch arguments: scalar values, and the GPU addresses of files.
@@ -143,7 +144,7 @@ impl<'a> StagedArguments<'a> {
         }
         let pieces: Vec<_> =
             own().map(|staged| staged.transfer_range(staged.host_file.write_only_bytes)).collect();
-        transfer::upload(self.stream.gpu, &pieces)?;
+        self.copier.upload(&pieces)?;
         for StagedFile { host_file, backing, original } in &self.files {
             if let Some(original) = original {
                 self.stream.copy(backing.address(), original.0, host_file.bytes)?;
@@ -159,7 +160,7 @@ impl<'a> StagedArguments<'a> {
             .filter(|staged| staged.original.is_none())
             .map(|staged| staged.transfer_range(0))
             .collect();
-        transfer::download(self.stream.gpu, &whole)?;
+        self.copier.download(&whole)?;
         for staged in written() {
             if let Some(original) = &staged.original {
                 self.download_changes(staged, original)?;
@@ -172,19 +173,12 @@ impl<'a> StagedArguments<'a> {
     /// results of other tasks, which update the same file concurrently.
     fn download_changes(&self, staged: &StagedFile<'_>, original: &DeviceBuffer) -> Result<(), KernelError> {
         let host = staged.host_file.host;
-        transfer::for_each_chunk(
-            self.stream.gpu,
-            &[staged.transfer_range(0)],
-            2,
-            |stream, buffer, piece, chunk| {
-                let (new, old) = buffer.split_at_mut(buffer.len() / 2);
-                let (new, old) = (&mut new[..chunk.len()], &mut old[..chunk.len()]);
-                stream.download(piece.memory + chunk.start as u64, new)?;
-                stream.download(original.0 + chunk.start as u64, old)?;
-                copy_changes(new, old, ptr::with_exposed_provenance_mut(host + chunk.start));
-                Ok(())
-            },
-        )
+        self.copier.for_each_chunk(&[staged.transfer_range(0)], |[new, old], piece, chunk| {
+            let new = new.download(piece.memory + chunk.start as u64, chunk.len())?;
+            let old = old.download(original.0 + chunk.start as u64, chunk.len())?;
+            copy_changes(new, old, ptr::with_exposed_provenance_mut(host + chunk.start));
+            Ok(())
+        })
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn kernel(
 ) -> Result<Kernel, KernelError> {
     let manifest = &kernel.manifest;
     let file = manifest.source.opencl.as_deref().or(manifest.source.cuda.as_deref()).unwrap_or_default();
-    let text = kernel.text(file)?;
+    let text = &kernel.text(file)?;
     if split_grid.is_some() && uses_atomics(text) {
         return Err(KernelError::new(format!(
             "{file} uses atomic functions, so it cannot be split on OpenCL devices: remove `parts`"

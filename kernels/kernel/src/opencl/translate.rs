@@ -43,13 +43,13 @@ pub(super) fn renamed(name: &str) -> String {
 /// variables. The compiler rejects a wrong assumption.
 pub(super) fn cuda(file: &str, text: &str, entry: &str) -> Result<Vec<String>, KernelError> {
     let text = cuda_source::rewrite_includes(text);
-    if let Some(why) = cuda_source::find_unsupported(file, &text, true) {
+    if let Some(why) = cuda_source::find_unsupported(file, &text, cuda_source::CudaTarget::OpenCl) {
         return Err(KernelError::new(why.trim_end()));
     }
     let tokens = CppTokens::tokenize(&text)
         .ok_or_else(|| KernelError::new(format!("{file}: its brackets do not match")))?;
     let refused = |(at, why): (usize, &str)| {
-        let line = text[..tokens.start(at)].split('\n').count();
+        let (file, line) = cuda_source::position(file, &text[..tokens.start(at)]);
         KernelError::new(format!(
             "{file}:{line}: error: {}: cannot be translated to OpenCL C, {why}",
             tokens.get(at)

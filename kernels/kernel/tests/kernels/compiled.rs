@@ -219,3 +219,36 @@ fn concurrent_compilations_of_one_kernel_succeed() {
         assert_eq!(mount.values::<f32>(&format!("y{i}")), [7.0]);
     }
 }
+
+#[test]
+fn own_headers_are_compiled_and_a_changed_header_takes_effect() {
+    let mount = FakeMount::new();
+    let source = "#include \"twice.h\"\n#include \"factor.h\"\n__global__ void scale(float *x) { x[0] = twice(x[0]); }";
+    mount.kernel("scale", &["inout f32 x"], source);
+    let header = |name: &str, text: &str| {
+        std::fs::write(mount.path("kernels/scale").join(name), text).expect("a header");
+    };
+    header("twice.h", "#include \"factor.h\"\n__device__ float twice(float x) { return factor() * x; }");
+    let x = mount.write_values("x", &[1f32]);
+    for (factor, expected) in [(2, 2.0), (5, 10.0)] {
+        header("factor.h", &format!("#pragma once\r\n__device__ float factor() {{ return {factor}; }}"));
+        mount.run(&["scale", "1,1,1", "1,1,1", &x]);
+        assert_eq!(mount.values::<f32>("x"), [expected]);
+    }
+}
+
+/// The dimensions are no multiples of the tiles into which a GPU divides the product.
+#[test]
+fn built_in_matmul_matches_reference_on_any_device() {
+    let mount = FakeMount::new();
+    let [m, k, n] = [70, 33, 131];
+    let left = sample_values(m * k, 4);
+    let right = sample_values(k * n, 5);
+    let a = mount.write_values("a", &left);
+    let b = mount.write_values("b", &right);
+    let c = mount.write_values("c", &vec![1f32; m * n]);
+    mount.run(&["matmul_f32", "-", "1,1,1", &a, &b, &c, "70", "33", "131"]);
+    let entry = |at: usize| (0..k).map(|i| left[at / n * k + i] * right[i * n + at % n]).sum::<f32>();
+    assert_eq!(mount.values::<f32>("c"), (0..m * n).map(entry).collect::<Vec<_>>());
+    assert!(mount.fails(&["matmul_f32", "-", "1,1,1", &a, &b, &a, "2", "2", "2"]).contains("same file"));
+}

@@ -49,3 +49,32 @@ fn gpus_compute_what_processors_do() {
     let c = mount.write_values("c", &vec![0f32; n * n]);
     compare(&mount, &["matmul", "32,32,1", "16,16,1", &a, &b, &c, &n.to_string()], "c");
 }
+
+/// Uses CUDA's headers, a warp function and more dynamic shared memory than a block gets by default.
+#[test]
+#[ignore = "needs a GPU: make gpu-test"]
+fn usual_cuda_source_runs() {
+    let source = "#include <cuda_bf16.h>
+#include <cuda_fp16.h>
+#include <cooperative_groups.h>
+#include <cub/warp/warp_reduce.cuh>
+#include <cstdint>
+__global__ void sum(const float4 *x, __nv_bfloat16 *total) {
+    extern __shared__ float staged[];
+    __shared__ cub::WarpReduce<float>::TempStorage storage;
+    float4 own = x[threadIdx.x];
+    staged[20000 + threadIdx.x] = __half2float(__float2half(own.x + own.y + own.z + own.w));
+    cooperative_groups::this_thread_block().sync();
+    float sum = cub::WarpReduce<float>(storage).Sum(staged[20031 - threadIdx.x]);
+    if (threadIdx.x == 0) *total = __float2bfloat16(sum);
+}";
+    let mount = FakeMount::new();
+    mount.kernel("sum", &["in f32 x", "out u8 total"], source);
+    let path = mount.path("kernels/sum/kernel.toml");
+    let manifest = std::fs::read_to_string(&path).expect("kernel.toml");
+    std::fs::write(path, format!("shared_bytes = 81000\n{manifest}")).expect("kernel.toml");
+    let x = mount.write_values("x", &[0.5f32; 128]);
+    let total = mount.write_values("total", &[0u8; 2]);
+    mount.run(&["sum", "1,1,1", "32,1,1", &x, &total]);
+    assert_eq!(mount.values::<u8>("total"), 64f32.to_le_bytes()[2..]);
+}

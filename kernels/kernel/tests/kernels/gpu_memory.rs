@@ -24,7 +24,7 @@ mod packet;
 const UNIT: usize = 2 << 20;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A fixture that sends requests to `kos-kernel --gpu-memory`.
+/// A fixture that sends requests to `kos-kernel --gpu-helper`.
 struct MoverFixture {
     mount: FakeMount,
     libraries: PathBuf,
@@ -43,16 +43,15 @@ impl MoverFixture {
     }
 
     fn request(&self, settings: &str, text: &str, fds: &[BorrowedFd<'_>]) -> (String, Option<File>) {
-        let (ours, theirs) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
-                .expect("a pair");
-        packet::set_timeout(ours.as_fd(), DEADLINE).expect("a deadline");
-        let mut command = self.mount.command(&["--gpu-memory"]);
+        let (requests, theirs) = socket_pair();
+        let mut command = self.mount.command(&["--gpu-helper"]);
         command.env("LD_LIBRARY_PATH", &self.libraries).env("STAND_IN", settings);
         let child = command.stdin(theirs).stderr(Stdio::piped()).spawn().expect("the program");
         drop(command);
-        packet::send(ours.as_fd(), text, fds).expect("send the request");
-        let (response, fds) = packet::receive(ours.as_fd()).expect("an answer");
+        let (responses, theirs) = socket_pair();
+        packet::send(requests.as_fd(), text, &[fds, &[theirs.as_fd()]].concat()).expect("send the request");
+        drop((requests, theirs));
+        let (response, fds) = packet::receive(responses.as_fd()).expect("an answer");
         let output = child.wait_with_output().expect("process exit");
         assert!(output.status.success() && output.stderr.is_empty(), "{text}: {}", stderr_of(&output));
         (response, fds.into_iter().next().map(File::from))
@@ -64,6 +63,13 @@ impl MoverFixture {
         assert_eq!(response, format!("memory {}", memory.metadata().expect("its size").len()));
         memory
     }
+}
+
+fn socket_pair() -> (OwnedFd, OwnedFd) {
+    let pair =
+        socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).expect("a pair");
+    packet::set_timeout(pair.0.as_fd(), DEADLINE).expect("a deadline");
+    pair
 }
 
 fn read(memory: &File) -> Vec<u8> {
@@ -95,6 +101,26 @@ fn files_go_to_memory_and_back() {
     }
     let memory = mover.memory("make 3000000", &[]);
     assert!(read(&memory) == vec![0; 2 * UNIT]);
+}
+
+/// The service of release 0.4.0 waits for the helper to exit before it closes the socket.
+#[test]
+fn request_of_the_previous_service_is_answered_on_standard_input() {
+    let mover = MoverFixture::new();
+    let (ours, theirs) = socket_pair();
+    packet::send(ours.as_fd(), "load 3 5", &[mover.file("from", b"abc").as_fd()]).expect("send the request");
+    let mut command = mover.mount.command(&["--gpu-memory"]);
+    assert!(
+        command
+            .env("LD_LIBRARY_PATH", &mover.libraries)
+            .stdin(theirs)
+            .status()
+            .expect("the program")
+            .success()
+    );
+    let (response, mut fds) = packet::receive(ours.as_fd()).expect("an answer");
+    assert_eq!(response, format!("memory {UNIT}"));
+    assert_eq!(read(&fds.remove(0).into())[..9], *b"\0\0\0\0\0abc\0");
 }
 
 #[test]
@@ -157,7 +183,7 @@ fn failed_request_gets_one_line_error() {
     }
     // If standard input is not a socket, `kos-kernel` cannot send a response, so it must print its error to
     // stderr.
-    let output = mover.mount.command(&["--gpu-memory"]).stdin(Stdio::null()).output().expect("the program");
+    let output = mover.mount.command(&["--gpu-helper"]).stdin(Stdio::null()).output().expect("the program");
     assert!(
         stderr_of(&output).contains("cannot communicate with the GPU memory service: "),
         "{}",

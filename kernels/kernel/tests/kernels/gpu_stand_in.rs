@@ -195,6 +195,38 @@ fn compiler_errors_go_to_build_log() {
     }
 }
 
+#[test]
+fn dynamic_shared_memory_has_the_declared_or_the_largest_portable_size() {
+    let source = "__global__ void saxpy(float a, const float *x, float *y, int n) {
+        extern __shared__ float staged[];
+        if (threadIdx.x == 0) staged[0] = x[0], y[0] += a * staged[0];
+    }";
+    let saxpy = Saxpy::new("inout", source);
+    saxpy.mount.write_values("x", &[3f32]);
+    saxpy.mount.write_values("y", &[1f32]);
+    saxpy.runs("shared=49152", ["x", "y"], 1);
+    let path = saxpy.mount.path("kernels/saxpy/kernel.toml");
+    let manifest = std::fs::read_to_string(&path).expect("kernel.toml");
+    std::fs::write(&path, format!("shared_bytes = 100000\n{manifest}")).expect("kernel.toml");
+    saxpy.runs("shared=100000", ["x", "y"], 1);
+    std::fs::write(&path, format!("shared_bytes = 300000\n{manifest}")).expect("kernel.toml");
+    let why = saxpy.fails("", ["x", "y"], 1);
+    assert!(why.contains("shared_bytes = 300000 in kernel.toml is more than this GPU has"), "{why}");
+    assert_eq!(saxpy.mount.values::<f32>("y"), [13.0]);
+}
+
+#[test]
+fn file_can_be_an_array_of_vectors() {
+    let source = "__global__ void saxpy(float a, const float4 *x, float4 *y, int n) {
+        if (threadIdx.x == 0) y->w = a * x->y;
+    }";
+    let saxpy = Saxpy::new("inout", source);
+    saxpy.mount.write_values("x", &[1f32, 2.0, 3.0, 4.0]);
+    saxpy.mount.write_values("y", &[0f32; 4]);
+    saxpy.runs("", ["x", "y"], 4);
+    assert_eq!(saxpy.mount.values::<f32>("y"), [0.0, 0.0, 0.0, 4.0]);
+}
+
 /// Runs the tests of the `compiled` module on the simulated GPU, as `make gpu-test` does on a real GPU. Tests
 /// of CUDA's numeric behaviour are skipped, because the simulator uses CPU arithmetic.
 #[test]
