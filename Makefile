@@ -169,6 +169,7 @@ gpu-test: test-full-deps build
 
 gpu-bench: gpu build
 	@$(STEP) gpu-bench $(AS_ROOT) python3 tests/gpu/bench.py "$(BIN)"
+	@$(STEP) gpu-models $(AS_ROOT) "$$(command -v python3)" benches/gpu_models.py "$(BIN)/kos"
 
 clean: toolchain
 	cargo clean

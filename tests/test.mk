@@ -144,3 +144,4 @@ test-full-deps: test-deps
 	@tools/deps.sh $(FULL_DEPS)
 	@tools/conda.sh minio rclone
 	@tests/suites/tools.sh
+	@tests/python/tools.sh

@@ -2,7 +2,7 @@
 # Installs packages from conda-forge into $CARGO_TARGET_DIR/conda/NAME, unless they are there:
 #
 #   conda.sh [rocksdb] [libstdcxx] [nextest] [actionlint] [minio] [rclone] [seaweedfs] [mdbook] [kubernetes]
-#            [apptainer] [lightning]
+#            [apptainer] [lightning] [pytorch]
 #
 # Debian 12 lacks these packages, or has versions that are too old.
 # The script uses micromamba if that is installed, and otherwise py-rattler, the conda project's installer on PyPI.
@@ -14,7 +14,7 @@ declare -A packages=(
     [nextest]=cargo-nextest==0.9.132 [actionlint]=actionlint==1.7.12
     [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18
     [mdbook]=mdbook==0.5.2 [kubernetes]=kubernetes==1.34.3
-    [apptainer]=apptainer==1.4.5 [lightning]=pytorch-lightning==2.6.6
+    [apptainer]=apptainer==1.4.5 [lightning]=pytorch-lightning==2.6.6 [pytorch]=pytorch-cpu==2.14.1
 )
 
 install_with_rattler() { # PREFIX PACKAGE

@@ -6,6 +6,7 @@ It starts a temporary node, so it needs root. A check is skipped if the machine 
 
 import argparse
 import array
+import importlib.util
 import json
 import os
 import platform
@@ -264,6 +265,15 @@ class Checks:
         os.setxattr(file, "user.kos.seal", b"1")
         return self.job("--gpus=1", f"--env=PYTHONPATH={self.packages}", "--", sys.executable, "-c", TENSORS, file)
 
+    def models_and_checkpoints(self) -> str:
+        require(self.vendor == "nvidia", "an NVIDIA GPU")
+        require(has_gpu_torch(), "PyTorch with GPU support")
+        require(all(map(importlib.util.find_spec, ["transformers", "accelerate"])), "transformers and accelerate")
+        run(self.kos, "up", "--web=off", "--tier-gpu=64M")
+        shutil.copy(REPOSITORY / "tests/python/test_models.py", self.packages)
+        options = ["--gpus=1", f"--env=PYTHONPATH={self.packages}"]
+        return self.job(*options, "--", sys.executable, "-m", "unittest", "test_models")
+
     def rdma_in_job(self) -> str:
         require("state active" in (self.node / "network").read_text(), "an active RDMA port")
         require(shutil.which("ibv_devinfo"), "ibv_devinfo")
@@ -308,6 +318,7 @@ class Checks:
             self.files_in_gpu_memory,
             self.python_package,
             self.python_tensors,
+            self.models_and_checkpoints,
             self.rdma_in_job,
             self.all_reduce,
             self.file_stays_in_gpu_memory,

@@ -78,6 +78,12 @@ run_tests 4 test_install test_jobs test_functions test_transactions test_files t
 # Use a separate process, because importing PyTorch changes what kosfs.gpu returns.
 [ -z "$with_torch" ] || run_tests 4 test_torch
 
+# Real models run in a second environment, which must have the same path on the machine as on the host.
+models=$CARGO_TARGET_DIR/conda/pytorch
+as_root 4 test -e "$models" || cp -a --parents "$models" "/proc/$(_pid 4)/root"
+as_root 4 sh -c "dir=$models; while [ \$dir != / ]; do chmod o+x \$dir; dir=\$(dirname \$dir); done"
+as_user 4 env -C /kos/mem/tests LD_LIBRARY_PATH=/mnt PYTHONPATH=/srv/python "$models/bin/python" -m unittest test_models
+
 with_gpu=(LD_LIBRARY_PATH=/mnt STAND_IN=faults=/mnt/faults)
 join=$(as_root 1 "${with_gpu[@]}" kos init --joins 2 --tier-ram 256M | sed -n 's/^ *sudo \(kos join\)/\1/p')
 # Machine 2 cannot lift its limit on locked memory.
