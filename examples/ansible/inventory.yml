@@ -6,7 +6,7 @@ kosfs:
     gpu3:
   vars:
     # The Debian package from `make dist`, on the machine that runs Ansible.
-    kosfs_package: ../../dist/kosfs_0.4.0-1_amd64.deb
+    kosfs_package: ../../dist/kosfs_0.5.0-1_amd64.deb
     # The contents of /etc/kosfs.toml. A host can override it, for example to name its own disks or rack.
     kosfs_config:
       state: [/disk1/kosfs, /disk2/kosfs]

@@ -7,7 +7,7 @@ target=$1
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
 # With the time of now: cargo is to see that they are other ones.
-git archive "${2:-62dfd75e}" | tar -x --touch -C "$sources"
+git archive "${2:-8c36edeb}" | tar -x --touch -C "$sources"
 # Release 0.2.0 has no compression libraries. With the prebuilt RocksDB, it would open files that the real release cannot.
 export ROCKSDB_LIB_DIR=${CARGO_TARGET_DIR:?make sets it}/rocksdb-source ROCKSDB_STATIC=1
 tools/rocksdb-source.sh "$ROCKSDB_LIB_DIR"
