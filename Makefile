@@ -64,7 +64,7 @@ BUILD := cargo build --profile $(PROFILE) --locked --workspace
 CORE_PROGRAMS := kos fabricd
 PROGRAMS := $(CORE_PROGRAMS) kos-kernel kos-serve kos-csi kos-upstream
 
-.PHONY: help deps toolchain rocksdb build install install-core docs dist dist-files package run cluster demo stop bench gpu gpu-test gpu-bench clean
+.PHONY: help deps toolchain rocksdb build install install-core docs dist dist-files run cluster demo stop bench gpu gpu-test gpu-bench clean
 
 help:
 	@echo "make run        build and install kosfs, mount it at /kos, and run a demonstration job"
@@ -112,10 +112,6 @@ dist-files: rocksdb
 
 docs:
 	@tools/site.sh
-
-# Scripts that were written for release 0.2.0 expect the Debian package in this directory.
-package: dist
-	rm -f kosfs_*.deb && cp dist/kosfs_*.deb .
 
 # The first run starts the job as soon as the core programs are built, and builds the others afterwards.
 IS_FIRST := $(if $(wildcard $(BIN)/kos-kernel),,yes)

@@ -12,7 +12,7 @@ SOAK_DEPS += slirp4netns# lets the machines of a test reach the Hugging Face Hub
 # These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
 LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale size page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions old-releases parent tools clients team upstream daily rdma smartd debian-kernel vms arm64 kubelet boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale size page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions parent tools clients team upstream daily rdma smartd debian-kernel vms arm64 kubelet boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -92,11 +92,6 @@ soak-versions:
 	@$(STEP) old-stripes $(ADMINISTRATION) --before "$(CARGO_TARGET_DIR)/before/release" --cases upgrade_repairs_old_stripes
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade --minutes 4
 	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
-
-soak-old-releases:
-	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
-	@$(STEP) too-old tests/chaos/before.sh "$(CARGO_TARGET_DIR)/too-old" 4a0ff05c
-	@$(STEP) old-releases $(MACHINES) tests/chaos/old_releases.sh "$(CARGO_TARGET_DIR)/too-old/release" "$(CARGO_TARGET_DIR)/before/release"
 
 soak-parent:
 	@$(STEP) parent tests/chaos/before.sh "$(CARGO_TARGET_DIR)/parent" HEAD~1

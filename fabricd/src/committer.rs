@@ -199,8 +199,7 @@ impl NodeState {
             // the clock is set back.
             let command = Command { now: now(), origin, op, placements: placed };
             let guard = crashes::guard_command(&tables, &command.op, &self.events);
-            let applied = guard
-                .and_then(|_guard| kos_core::apply_in_cluster(&tables, &command, &|| self.is_upgraded()));
+            let applied = guard.and_then(|_guard| kos_core::apply(&tables, &command));
             let reply = applied.and_then(|applied| {
                 self.policy_guard().admit(&tables, &command.op, &applied.changes)?;
                 // A retried command that was already applied returns its stored reply and has no changes.
@@ -278,11 +277,6 @@ impl NodeState {
             full.extend(self.db.cluster_state().and_then(|cluster| cluster.leader).map(|(_, leader)| leader));
         }
         roles::handicaps(&self.stripes.maintenance.open(), &full)
-    }
-
-    /// Whether no machine can run the previous release any more.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.db.cluster_state().is_none_or(|cluster| cluster.version >= kos_core::cluster::VERSION)
     }
 
     const fn policy_guard(&self) -> PolicyGuard<'_> {

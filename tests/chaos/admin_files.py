@@ -223,12 +223,10 @@ class FileSteps:
             ] * 2
             steps.append(lambda: self.link(path, target))
             steps.append(lambda: self.pack(target))
-            # Release 0.2.0 has none of these features.
-            if not self.site.before:
-                twins = [target, f"{target}a", f"{directory_of(path)}/{name}b"]
-                steps.append(lambda: self.remove_tree(name))
-                steps.append(lambda: self.deduplicate(twins, size))
-                steps.append(lambda: self.transaction(rng.choice([*POLICIES, *VARIABLE, "buffered"]), name, size))
+            twins = [target, f"{target}a", f"{directory_of(path)}/{name}b"]
+            steps.append(lambda: self.remove_tree(name))
+            steps.append(lambda: self.deduplicate(twins, size))
+            steps.append(lambda: self.transaction(rng.choice([*POLICIES, *VARIABLE, "buffered"]), name, size))
         if len(snapshots) < SNAPSHOTS_MAX:
             steps.append(self.snapshot)
         if snapshots:

@@ -37,9 +37,6 @@ class Oracle:
             file.may_be_lost = False
 
     def findings(self) -> list[dict[str, str]]:
-        # Release 0.2.0 has no checker.
-        if self.site.before:
-            return []
         done = self.site.on(self.steps.machine, "kos check --deep --json", DEADLINE_SECONDS)
         lines = [json.loads(line) for line in done.stdout.splitlines()]
         return lines[:-1] if lines and "problems" in lines[-1] else [{"kind": "unfinished", "detail": done.stderr}]

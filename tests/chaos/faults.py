@@ -159,8 +159,7 @@ def upgrade(machines: Machines, machine: int) -> None:
     done = machines.on(machine, "kos upgrade", 100)
     if done.returncode:
         raise RuntimeError(f"machine {machine} is not upgraded: {done.stderr}")
-    skipped = ("was not upgraded", "keeps its program")  # The second is the wording of 0.1.0.
-    print(*(f"  {line}\n" for line in done.stdout.splitlines() if any(text in line for text in skipped)), sep="", end="")
+    print(*(f"  {line}\n" for line in done.stdout.splitlines() if "was not upgraded" in line), sep="", end="")
 
 
 FAULTS: dict[str, Fault] = {

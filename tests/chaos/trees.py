@@ -1,6 +1,5 @@
 """A workload that fills new directories, where creates are deferred, and the check of what it leaves behind."""
 
-import errno
 import os
 import random
 import time
@@ -47,12 +46,7 @@ def path_of(directory: Path, tag: str) -> Path:
 
 
 def set_buffered(directory: Path) -> None:
-    try:
-        os.setxattr(directory, "user.kos.names", b"buffered")
-    except OSError as error:
-        # The attribute is refused during an upgrade from release 0.1.0.
-        if error.errno != errno.EINVAL:
-            raise
+    os.setxattr(directory, "user.kos.names", b"buffered")
 
 
 def violations(ops: list[Op], faults: list[Fault], copy: Path) -> Iterator[str]:

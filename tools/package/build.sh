@@ -87,8 +87,6 @@ Description: distributed POSIX filesystem with a built-in job scheduler
 END
     maintainer_script "$root/DEBIAN/postinst" <<'END'
 if [ "$1" = configure ]; then
-    # Removing a package of release 0.2.0 or earlier can leave the service masked.
-    deb-systemd-helper unmask kosfs.service
     after_install /usr/bin
 fi
 END

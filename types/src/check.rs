@@ -12,8 +12,7 @@ pub struct CheckOptions {
     pub deep: bool,
     /// Whether to queue repairs.
     pub repair: bool,
-    /// Whether a deep check skips reading the stripes that an interrupted one has found intact. Release 0.3.0 rejects
-    /// this field.
+    /// Whether a deep check skips reading the stripes that an interrupted one has found intact.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub resume: bool,
 }

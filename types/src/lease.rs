@@ -141,27 +141,6 @@ impl LeaseSpec {
         Self { ino, lane: Lane::Attr, span: Span::ALL, mode }
     }
 
-    /// Builds a request for a read lease, which lets a mount cache the leader's responses about an inode. No
-    /// other lease may be requested together with it.
-    ///
-    /// Caching is safe only if the leader takes the lease back before each change. Older releases do not do
-    /// that, so the mount must find out which kind of leader it has. For that purpose, the request names a
-    /// range of just one byte:
-    /// - A leader that supports read leases treats this range as a marker. It grants the full [`Self::attr`]
-    ///   lease.
-    /// - An older leader grants only that byte. The mount must then cache nothing.
-    #[must_use]
-    pub const fn read_lease(ino: Ino) -> Self {
-        Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
-    }
-
-    /// Checks whether the given list requests exactly one [read lease](Self::read_lease). If so, returns that
-    /// lease's inode.
-    #[must_use]
-    pub fn read_lease_inode(wants: &[Self]) -> Option<Ino> {
-        wants.first().map(|want| want.ino).filter(|&ino| wants == [Self::read_lease(ino)])
-    }
-
     /// A lease on a directory's entries.
     #[must_use]
     pub const fn names(dir: Ino, mode: Mode) -> Self {

@@ -50,7 +50,6 @@ mod placement;
 mod policy;
 mod priority;
 pub mod procfs;
-pub mod release;
 pub mod resource_limits;
 pub mod sizing;
 pub mod state_files;
@@ -60,6 +59,7 @@ mod timeout_scale;
 pub mod units;
 pub mod unnamed_file;
 pub mod upstream;
+pub mod version;
 mod viewer;
 pub mod xattr;
 

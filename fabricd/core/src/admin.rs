@@ -24,13 +24,6 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &AdminOp) -> Result
         AdminOp::SetOperators(gid) => (keys::OPERATORS, gid.map(|gid| gid.to_string())),
         AdminOp::SetRepair(text) => {
             RepairSettings::default().with(text)?;
-            // A leader of the previous release would ignore the settings.
-            if !(txn.is_upgraded)() {
-                return Err(Error::new(
-                    Kind::Unsupported,
-                    "sys/repair cannot be changed until the upgrade is finished",
-                ));
-            }
             (keys::REPAIR, Some(text.clone()))
         }
     };

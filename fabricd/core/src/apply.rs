@@ -31,18 +31,6 @@ pub struct Applied {
 /// The operation's own error, or `Io` if the metadata cannot be read. After an error there is nothing to
 /// write.
 pub fn apply<T: MetadataRead>(tables: &T, command: &Command) -> Result<Applied> {
-    apply_in_cluster(tables, command, &|| true)
-}
-
-/// Like [`apply`]. `is_upgraded` returns false while a machine may still run the previous release.
-///
-/// # Errors
-/// As for [`apply`].
-pub fn apply_in_cluster<T: MetadataRead>(
-    tables: &T,
-    command: &Command,
-    is_upgraded: &dyn Fn() -> bool,
-) -> Result<Applied> {
     let mut state = match tables.get(keys::STATE)? {
         Some(bytes) => StateRecord::decode(&bytes)?,
         None => return Err(Error::new(Kind::Io, "apply: tables not initialised")),
@@ -56,7 +44,6 @@ pub fn apply_in_cluster<T: MetadataRead>(
         effects: Vec::new(),
         moved: BTreeMap::new(),
         ignores_quotas: false,
-        is_upgraded,
     };
     if let Some(reply) = session::admit(&mut txn, &command.origin)? {
         return Ok(Applied { reply, changes: Changes::new(), effects: Vec::new() });

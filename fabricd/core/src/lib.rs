@@ -65,7 +65,7 @@ pub mod upstream;
 mod usage;
 pub mod visibility;
 
-pub use apply::{Applied, apply, apply_in_cluster, initialise, initialise_for};
+pub use apply::{Applied, apply, initialise, initialise_for};
 pub use history::{HistoryPage, history_page, snapshots};
 pub use metadata_store::{Changes, InMemoryMetadata, MetadataRead, Overlay, Pair};
 pub use quotas::shares;

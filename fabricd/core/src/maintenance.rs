@@ -73,10 +73,6 @@ pub(crate) fn begin<T: MetadataRead>(
     if secs.is_some_and(|secs| !(1..=MAINTENANCE_SECS_MAX).contains(&secs)) {
         return refuse(Kind::Invalid, "the duration must be between one second and seven days");
     }
-    // A leader of the previous release would ignore the list.
-    if !(txn.is_upgraded)() {
-        return refuse(Kind::Unsupported, "it cannot begin until the upgrade is finished");
-    }
     let (mut all, now) = (open_windows(txn)?, txn.now.secs);
     let (until, reason) = (secs.map(|secs| now.saturating_add_unsigned(secs)), reason.to_owned());
     // A machine that is now going to stop must not overtake one that has already been told that it may.

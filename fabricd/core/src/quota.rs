@@ -120,13 +120,6 @@ fn set_default<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, value: Option<&[
     if ino != ROOT {
         return Err(Error::new(Kind::Invalid, "quota: set the default quota on the root directory"));
     }
-    // A leader of the previous release would not enforce it.
-    if !(txn.is_upgraded)() {
-        return Err(Error::new(
-            Kind::Unsupported,
-            "a default quota cannot be set until the upgrade is finished",
-        ));
-    }
     let limits = QuotaUsage { bytes_max, inodes_max, ..QuotaUsage::default() };
     txn.tables.put(keys::DEFAULT_USER_QUOTA.to_vec(), limits.encode());
     Ok(())

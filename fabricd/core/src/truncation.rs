@@ -45,8 +45,7 @@ pub(crate) fn prepare_growth<T: MetadataRead>(
 /// Removes a limited number of extents from offset `from` on, and leaves any others to the backlog.
 fn remove_dead<T: MetadataRead>(txn: &mut Txn<'_, T>, inode: &mut Inode, from: u64) -> Result<()> {
     let ino = inode.attr.ino;
-    // A leader of the previous release would let dead extents reappear.
-    let next = extents::removal_limit(txn, inode, from)?.filter(|_| (txn.is_upgraded)());
+    let next = extents::removal_limit(txn, inode, from)?;
     inode.attr.bytes -= extents::unmap_range(txn, ino, from, next.unwrap_or(u64::MAX))?;
     match next {
         Some(next) => txn.tables.put(key(ino), next.to_le_bytes().into()),

@@ -32,8 +32,6 @@ pub(crate) struct Txn<'a, T> {
     pub(crate) moved: BTreeMap<Account, Charge>,
     /// True if this command may exceed quotas. Its usage is still counted.
     pub(crate) ignores_quotas: bool,
-    /// Returns false while a machine may still run the previous release.
-    pub(crate) is_upgraded: &'a dyn Fn() -> bool,
 }
 
 impl<T: MetadataRead> Txn<'_, T> {

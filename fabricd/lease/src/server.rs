@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use kos_core::lease::{LeaseAction, LeaseEvent, LeaseLimits, LeaseTable, Locality};
-use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
+use kos_types::lease::{Epoch, ToClient, ToLeader};
 use kos_types::lease::{LeaseOffer, LeaseSpec};
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
@@ -367,13 +367,6 @@ impl LeaseServer {
         let offer = state.table.offer(self.shared.now(), session, wants);
         self.shared.step(&mut state, LeaseEvent::Tick);
         offer
-    }
-
-    /// Refuses a lease request without passing it to the lease table. Call this instead of [`Self::receive`].
-    pub fn refuse(&self, session: SessionId, epoch: Epoch, request: RequestId) {
-        if let Some(outbox) = lock(&self.shared.state).outboxes.get_mut(&session) {
-            outbox(epoch, ToClient::Refused { request });
-        }
     }
 
     /// Stops granting leases to client mounts. Their lease requests wait for the next leader.

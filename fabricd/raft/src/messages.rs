@@ -65,7 +65,7 @@ pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, String>;
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RaftMessage {
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteMessage),
+    Vote(VoteRequest<Types>),
     PreVote(VoteRequest<Types>),
     Snapshot {
         vote: Vote,
@@ -77,34 +77,6 @@ pub(crate) enum RaftMessage {
     Propose(RaftCommand),
     /// Tells the receiver, which has just become the only voter, to start an election.
     Elect,
-}
-
-/// A vote request that release 0.3.0 understands too. That release marks the election of a leadership transfer with a
-/// flag, whereas openraft now names the leader that has authorized it.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct VoteMessage {
-    #[serde(flatten)]
-    request: VoteRequest<Types>,
-    #[serde(default)]
-    leadership_transfer: bool,
-}
-
-impl From<VoteRequest<Types>> for VoteMessage {
-    fn from(request: VoteRequest<Types>) -> Self {
-        Self { leadership_transfer: request.leadership_transfer_from.is_some(), request }
-    }
-}
-
-impl VoteMessage {
-    /// Returns the request for a voter whose current vote is `own`. A transfer that names no leader counts as
-    /// authorized only by the leader of the preceding term.
-    pub(crate) fn into_request(self, own: Vote) -> VoteRequest<Types> {
-        let Self { mut request, leadership_transfer } = self;
-        if leadership_transfer && request.vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term) {
-            request.leadership_transfer_from.get_or_insert(own);
-        }
-        request
-    }
 }
 
 /// The response to an append request. All releases use this format.
@@ -165,23 +137,6 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 mod tests {
     use super::*;
 
-    /// The request of node 2 for term 8 in a leadership transfer, as release 0.3.0 sends it.
-    const OLD_TRANSFER: &str = r#"{"vote":{"vote":{"leader_id":{"term":8,"voted_for":2},"committed":false},
-        "last_log_id":null,"leadership_transfer":true}}"#;
-
-    fn authorized_by(message: &[u8], own: Vote) -> Option<Vote> {
-        let Ok(RaftMessage::Vote(message)) = decode(message) else { panic!("not a vote request") };
-        message.into_request(own).leadership_transfer_from
-    }
-
-    #[test]
-    fn transfer_of_an_older_release_overrides_only_the_lease_of_the_preceding_term() {
-        let [preceding, newer] = [7, 8].map(|term| Vote::new_committed(term, 1));
-        assert_eq!(authorized_by(OLD_TRANSFER.as_bytes(), preceding), Some(preceding));
-        assert_eq!(authorized_by(OLD_TRANSFER.as_bytes(), newer), None);
-        assert_eq!(authorized_by(OLD_TRANSFER.replace("true", "false").as_bytes(), preceding), None);
-    }
-
     #[test]
     fn append_responses_keep_their_format() {
         let log_id = openraft::testing::log_id::<Types>(7, 1, 5);
@@ -198,14 +153,16 @@ mod tests {
     }
 
     #[test]
-    fn transfer_is_marked_for_both_releases() {
-        let leader = Vote::new_committed(7, 1);
-        let request =
-            VoteRequest { leadership_transfer_from: Some(leader), ..VoteRequest::new(Vote::new(8, 2), None) };
-        let sent = encode(&RaftMessage::Vote(request.into())).expect("encodes");
-        assert_eq!(authorized_by(&sent, Vote::new_committed(7, 3)), Some(leader));
-        let mut sent: serde_json::Value = decode(&sent).expect("JSON");
-        sent["vote"].as_object_mut().expect("an object").remove("leadership_transfer_from");
-        assert_eq!(sent, decode::<serde_json::Value>(OLD_TRANSFER.as_bytes()).expect("JSON"));
+    fn vote_requests_keep_their_format() {
+        let text = r#"{"vote":{"vote":{"leader_id":{"term":8,"voted_for":2},"committed":false},"last_log_id":null,
+            "leadership_transfer_from":{"leader_id":{"term":7,"voted_for":1},"committed":true}}}"#;
+        let leadership_transfer_from = Some(Vote::new_committed(7, 1));
+        let request = VoteRequest { leadership_transfer_from, ..VoteRequest::new(Vote::new(8, 2), None) };
+        let mut json: serde_json::Value = decode(text.as_bytes()).expect("JSON");
+        assert_eq!(serde_json::to_value(RaftMessage::Vote(request.clone())).expect("encodes"), json);
+        // Release 0.4.0 adds this flag, and does not require it.
+        json["vote"]["leadership_transfer"] = true.into();
+        let received = decode(&encode(&json).expect("encodes"));
+        assert!(matches!(received, Ok(RaftMessage::Vote(received)) if received == request));
     }
 }

@@ -86,7 +86,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(&RaftMessage::Vote(request.into()), DISK_TIMEOUT).await
+        self.call(&RaftMessage::Vote(request), DISK_TIMEOUT).await
     }
 
     async fn pre_vote(

@@ -425,10 +425,7 @@ impl Raft {
         let response = async {
             match message {
                 RaftMessage::Append(request) => append(&core, &self.log, request).await,
-                RaftMessage::Vote(message) => {
-                    let own = core.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?;
-                    encode_response(core.vote(message.into_request(own)).await)
-                }
+                RaftMessage::Vote(request) => encode_response(core.vote(request).await),
                 RaftMessage::PreVote(request) => encode_response(core.pre_vote(request).await),
                 RaftMessage::Snapshot { vote, meta, record } => {
                     let snapshot = Snapshot { meta, snapshot: record };

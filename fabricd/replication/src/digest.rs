@@ -108,7 +108,7 @@ impl LeaderHandle {
     /// Lets a follower hash its replica as of `sequence`. The caller must not write during this call.
     ///
     /// # Errors
-    /// `Invalid` if the follower runs release 0.2.0, and `Busy` or `TimedOut` if it is not at `sequence`.
+    /// `Busy` or `TimedOut` if the follower is not at `sequence`.
     pub fn start_digest(&self, node: NodeId, sequence: u64) -> Result<()> {
         self.0.call(node, ReplicationMessage::StartDigest(sequence), &[], START_TIMEOUT).map(drop)
     }

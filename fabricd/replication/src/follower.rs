@@ -173,7 +173,7 @@ impl ReplicaInner {
             }
             ReplicationMessage::StartDigest(sequence) => self.start_digest(sequence)?,
             ReplicationMessage::PollDigest(sequence) => self.poll_digest(sequence)?,
-            ReplicationMessage::Version => ReplicationResponse::Version(self.stated_version()),
+            ReplicationMessage::Version => ReplicationResponse::Version(kos_core::cluster::VERSION),
             ReplicationMessage::ProbePeers(nodes) => ReplicationResponse::Reached(self.probe_peers(&nodes)),
         };
         Ok((response, Vec::new()))

@@ -36,7 +36,6 @@ impl ReceivedParts {
         }
         let continues = self.owner.as_ref() == Some(&owner) && at == self.bytes.len();
         if !continues || at + part.len() > total || total > CHANGE_BYTES_MAX {
-            // This is not `Invalid`, which tells the leader that the follower cannot receive parts.
             return Err(Error::new(Kind::Stale, "replication: a part of a change is out of sequence"));
         }
         self.bytes.extend_from_slice(part);
@@ -54,7 +53,7 @@ impl ReplicaInner {
         request: &ReplicationRequest,
         data: &[u8],
     ) -> Result<Option<ReplicaProgress>> {
-        let send = || {
+        if data.len() <= CHANGE_BYTES_MAX {
             let mut response = ReplicationResponse::Done;
             for (at, part) in (0..).step_by(FRAME_BYTES_MAX).zip(data.chunks(FRAME_BYTES_MAX)) {
                 let message = ReplicationMessage::ReplicatePart {
@@ -65,14 +64,7 @@ impl ReplicaInner {
                 };
                 response = self.call(node, message, part, SYNC_TIMEOUT)?.0;
             }
-            progress_in(response)
-        };
-        if data.len() <= CHANGE_BYTES_MAX {
-            match send() {
-                // A follower of release 0.3.0 rejects the message.
-                Err(e) if e.kind() == Kind::Invalid => {}
-                sent => return sent,
-            }
+            return progress_in(response);
         }
         kos_types::log!(
             "kos-replication: {} cannot receive a change of {} bytes, so its replica is resynced",

@@ -52,12 +52,12 @@ pub(crate) enum ReplicationMessage {
     HashFile(String),
     /// Asks the receiver to delete the checkpoint that it made for the sender.
     DeleteCheckpoint,
-    /// Asks the receiver to hash its replica as of this sequence number. Release 0.2.0 rejects this message.
+    /// Asks the receiver to hash its replica as of this sequence number.
     StartDigest(u64),
     /// Requests that hash. The response is `Done` until the hash is complete.
     PollDigest(u64),
     /// Like `Replicate`, but carries only the part at offset `at` of a payload of `total` bytes. The response is `Done`
-    /// until the last part. Release 0.3.0 rejects this message.
+    /// until the last part.
     ReplicatePart {
         term: u64,
         request: ReplicationRequest,

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::cluster::{ClusterEntry, ClusterState, MachineDetails, VERSION};
-use kos_types::release::{CLUSTER_VERSION_MIN, too_old};
+use kos_types::version::{CLUSTER_VERSION_MIN, too_old};
 use kos_types::{Error, Kind, NodeId, Result, lock};
 
 use crate::LeaderHandle;
@@ -89,7 +89,7 @@ impl LeaderHandle {
     }
 
     /// Raises a cluster version at which this release does not serve. Only a majority must answer. The absent
-    /// machines need release 0.3.0 or later when they return.
+    /// machines must be upgraded before they return.
     ///
     /// # Errors
     /// `Unsupported` if a machine is running an older release; `TimedOut` if there is no quorum.
@@ -144,9 +144,8 @@ impl ReplicaInner {
     pub(crate) fn poll_versions(&self, cluster_state: &ClusterState) {
         let mut versions = lock(&self.versions);
         let is_due = versions.polled.is_none_or(|polled| polled.elapsed() >= POLL_PERIOD);
-        // Below the minimum, `raise_to_minimum` records the versions.
-        if !(CLUSTER_VERSION_MIN..VERSION).contains(&cluster_state.version) || versions.is_polling || !is_due
-        {
+        // A cluster that is more than one version behind is left to `raise_to_minimum`.
+        if cluster_state.version + 1 != VERSION || versions.is_polling || !is_due {
             return;
         }
         let inner = self.queues.inner();
@@ -210,13 +209,6 @@ impl ReplicaInner {
             }
         }
         Ok(())
-    }
-
-    /// Returns the version that this machine states when it is polled. A leader of release 0.3.0 cannot finalize an
-    /// upgrade from version 2 while a machine states a version that is two ahead of the cluster's.
-    pub(crate) fn stated_version(&self) -> u32 {
-        let is_behind = self.cluster_state().is_some_and(|state| state.version < CLUSTER_VERSION_MIN);
-        if is_behind { CLUSTER_VERSION_MIN } else { VERSION }
     }
 
     /// Returns the newest version that a machine supports, or `None` if the machine does not answer.

@@ -23,7 +23,6 @@ const FRAME_BYTES: usize = (4 << 20) + 8192;
 /// The encodings of three kinds of message. The kind is the third byte, after the cluster's ID and the sender.
 const REPLICATE: u8 = 1;
 const CREATE_CHECKPOINT: u8 = 3;
-const REPLICATE_PART: u8 = 13;
 
 #[derive(Default)]
 struct Switch {
@@ -31,8 +30,6 @@ struct Switch {
     cut_off: Mutex<BTreeSet<NodeId>>,
     /// If set, the network delivers only the messages that the given thread sends.
     only_from: Mutex<Option<thread::ThreadId>>,
-    /// The machines that reject the parts of a large change, as release 0.3.0 does.
-    without_parts: Mutex<BTreeSet<NodeId>>,
     /// The machines to which every change gets lost, although other messages arrive.
     losing_changes: Mutex<BTreeSet<NodeId>>,
     /// The machines that have started a resync.
@@ -53,9 +50,6 @@ impl ReplicationTransport for TestTransport {
         _limit: Duration,
     ) -> Result<(Vec<u8>, Vec<u8>)> {
         match message[2] {
-            REPLICATE_PART if lock(&self.switch.without_parts).contains(&node) => {
-                return Err(Error::new(Kind::Invalid, "unknown message"));
-            }
             REPLICATE if !data.is_empty() && lock(&self.switch.losing_changes).contains(&node) => {
                 return Err(Error::new(Kind::TimedOut, "the change is lost"));
             }
@@ -379,12 +373,10 @@ fn leader_that_was_elected_after_a_reboot_records_that_it_is_up_to_date() {
 }
 
 #[test]
-fn large_change_is_sent_in_parts_and_an_old_follower_resyncs() {
+fn large_change_is_sent_in_parts_without_a_resync() {
     let switch: Arc<Switch> = Arc::default();
     let mut machines = cluster(3, &switch);
     let first = leader(&mut machines, None);
-    let old = machines[(first + 1) % 3].node;
-    lock(&switch.without_parts).insert(old);
     lock(&switch.resynced).clear();
     let value: Vec<u8> = (0..9 << 20).map(|at: u32| (at % 251) as u8).collect();
     wait("the large change", || machines[first].write_value(1000, &value).is_ok());
@@ -393,7 +385,7 @@ fn large_change_is_sent_in_parts_and_an_old_follower_resyncs() {
         let stored = machine.replica().replica_db().expect("is open").db().get(1000_u64.to_be_bytes());
         assert!(stored.expect("reads").as_ref() == Some(&value));
     }
-    assert_eq!(*lock(&switch.resynced), [old].into());
+    assert!(lock(&switch.resynced).is_empty());
 }
 
 #[test]
@@ -445,7 +437,7 @@ fn majority_raises_version_1_and_the_absent_machine_catches_up() {
     lock(&switch.cut_off).insert(absent.node);
     wait("the new version", || lead.raise_to_minimum().is_ok());
     lock(&switch.cut_off).clear();
-    wait("the absent machine", || absent.replica().cluster_state().is_some_and(|state| state.version == 3));
+    wait("the absent machine", || absent.replica().cluster_state().is_some_and(|state| state.version == 4));
 }
 
 #[test]

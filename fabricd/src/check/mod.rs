@@ -145,9 +145,6 @@ fn compare_copies(node: &NodeState, reporter: &Reporter<'_>, summary: &mut Check
                 (expected, _) if *expected == digest => summary.metadata_replicas += 1,
                 (_, other) => report(format!("{name} differs from {other}"))?,
             },
-            Err(e) if e.kind() == Kind::Invalid => {
-                summary.skipped.push(format!("{name}, which runs an older release"))
-            }
             Err(e) if e.kind() == Kind::Busy && available >= REPLICAS_FOR_FAILOVER => {
                 summary.skipped.push(format!("{name}, which is not in sync"));
             }

@@ -194,7 +194,7 @@ impl Leadership {
         node.metadata_health().serving();
         let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let pid = std::process::id();
-        let run = RunFile { pid, supervisor: None, outlives: false, mount, started, cancelled_restarts: 0 };
+        let run = RunFile { pid, supervisor: None, outlives: false, mount, started };
         publish(&dir.join(RUN), &run)?;
         let leadership = Self {
             term: term_start.term,

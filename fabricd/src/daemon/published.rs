@@ -17,8 +17,6 @@ pub(super) struct RunFile<'a> {
     pub(super) outlives: bool,
     pub(super) mount: &'a Path,
     pub(super) started: u64,
-    /// Always 0. A 0.2.0 daemon counts here how often it was asked to restart but could not.
-    pub(super) cancelled_restarts: u64,
 }
 
 /// Writes `value` as JSON and renames it into place, so that readers never see a partial file.

@@ -44,7 +44,7 @@ pub(super) fn serve(
     let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let (pid, supervisor, outlives) =
         (std::process::id(), supervised.supervisor_pid(), supervised.may_hand_over());
-    let mut run = RunFile { pid, supervisor, outlives, mount, started, cancelled_restarts: 0 };
+    let mut run = RunFile { pid, supervisor, outlives, mount, started };
     publish(&state.join(RUN), &run)?;
     supervised.notify_serving();
     view.node.metadata_health().serving();
@@ -105,7 +105,7 @@ pub(super) fn serve(
 
 /// If another data directory has replaced `state`, waits for the running agents to lock their files there. The next
 /// daemon then keeps those agents and their jobs. It would start the tasks of any other agent a second time, so such an
-/// agent is killed. An agent of release 0.3.0 never follows.
+/// agent is killed.
 fn await_agents(state: &Path, args: &Args) {
     let (first, began) = (kos_rpc::first_dir::current(state), Instant::now());
     let has_followed = |name: &String| agent_lock::is_held(&first, name) == Ok(Some(true));

@@ -236,8 +236,7 @@ pub enum AgentMessage {
     InUse(Vec<(u64, LiveUsage)>),
     /// The state of the machine's devices has changed. Sent only after `LeaderMessage::WatchDevices`.
     Devices(DeviceStatus),
-    /// The agent is idle, and starts no more attempts, because it is switching to another version. A leader of
-    /// release 0.2.0 closes the connection instead, and counts any attempts that it has just sent as lost.
+    /// The agent is idle, and starts no more attempts, because it is switching to another version.
     Switching,
 }
 

@@ -35,7 +35,6 @@ impl PanicReports {
                 for node in others().take_while(|_| !stop.is_set()) {
                     match node.client.describe(MachinePart::Panics, REQUEST_TIMEOUT) {
                         Err(e) if e.kind() == Kind::TimedOut => {}
-                        // Older releases reject the query.
                         answer => _ = lock(&reports.0).insert(node.client.node(), answer.unwrap_or_default()),
                     }
                 }

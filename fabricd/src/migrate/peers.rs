@@ -12,7 +12,8 @@ use kos_rpc::{
     cluster_files,
 };
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Error, Kind, NodeId, Result, release};
+use kos_types::version::CLUSTER_VERSION_MIN;
+use kos_types::{Error, Kind, NodeId, Result};
 
 use super::verdict::{LegacyReplica, PeerReport};
 use crate::metadata::epochs::Epochs;
@@ -55,24 +56,18 @@ fn ask_peers<T: Send>(
     }))
 }
 
-/// Fails if one of the members is running a release before 0.3.0.
+/// Fails if one of the members is running a release that is too old.
 pub(super) fn refuse_old_peers(state: &Path, members: &[MemberEntry]) -> Result<()> {
     let answers = ask_peers(state, members, |client| client.version(ENLIST_TIMEOUT))?;
-    let is_old = |answer: &Result<String>| match answer {
-        Ok(version) => release::is_too_old(version),
-        Err(e) => e.kind() == Kind::Unsupported,
-    };
-    answers
-        .iter()
-        .find(|(_, answer)| is_old(answer))
-        .map_or(Ok(()), |(node, _)| Err(release::too_old(node.name())))
+    let mut errors = answers.into_iter().filter_map(|(_, answer)| answer.err());
+    errors.find(|e| e.kind() == Kind::Unsupported).map_or(Ok(()), Err)
 }
 
-/// Fails if this machine's cluster still admits a release before 0.3.0, and another member is running one.
+/// Fails if this machine's cluster still admits a release that is too old, and another member is running one.
 pub(crate) fn refuse_old_cluster(state: &Path) -> Result<()> {
     // The replica reports and repairs an unreadable Raft state when it starts.
     let stored = kos_replication::read_cluster_state(&state.join(cluster_files::REPLICA_DIR)).ok().flatten();
-    let Some(cluster) = stored.filter(|cluster| cluster.version < release::CLUSTER_VERSION_MIN) else {
+    let Some(cluster) = stored.filter(|cluster| cluster.version < CLUSTER_VERSION_MIN) else {
         return Ok(());
     };
     let members = cluster.current_machines().filter_map(|(node, machine)| {

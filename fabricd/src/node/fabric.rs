@@ -63,7 +63,7 @@ impl MetadataServer {
         self.state
             .db
             .cluster_state()
-            .map_or(kos_types::release::CLUSTER_VERSION_MIN, |cluster| cluster.version)
+            .map_or(kos_types::version::CLUSTER_VERSION_MIN, |cluster| cluster.version)
     }
 
     /// Reserves a fixed amount of disk space for one session, so that its small writes need no reservations

@@ -24,7 +24,7 @@ impl MetadataServer {
     /// Replaces `sys/repair`. The new settings apply at once.
     ///
     /// # Errors
-    /// `Invalid`, naming the line and the problem; `Unsupported` during an upgrade from release 0.3.0.
+    /// `Invalid`, naming the line and the problem.
     pub fn set_repair_settings(&self, text: &str) -> Result<()> {
         self.state.propose(Op::Admin(AdminOp::SetRepair(text.to_owned()))).map(drop)
     }

@@ -25,10 +25,10 @@ impl MetadataServer {
         events: &Arc<EventLog>,
     ) -> Result<NodeSealedCache> {
         let dir = sealed_cache_paths::dir(data_dir);
-        // At a handover, a daemon of release 0.2.0 leaves hard links to all copies in `ram/copies`.
-        let mut obsolete = iter::once(data_dir.join("ram/copies")).chain((!resumes).then(|| dir.clone()));
-        let prepared = obsolete.try_for_each(|dir| ignore_not_found(fs::remove_dir_all(dir)));
-        prepared.map_err(|e| Error::io("cached copies of sealed files", &e))?;
+        if !resumes {
+            ignore_not_found(fs::remove_dir_all(&dir))
+                .map_err(|e| Error::io("cached copies of sealed files", &e))?;
+        }
         NodeSealedCache::open(dir, Arc::clone(events))
     }
 

@@ -10,7 +10,7 @@ use kos_rpc::{ClientSession, LeaseOutbox, RepeatedCreate, SealedPage, SessionCla
 use kos_rpc::{LeaseGrants, LeasePurpose};
 use kos_types::Fabric as _;
 use kos_types::fabric::SealedCacheAccess as _;
-use kos_types::lease::{Epoch, LeaseOffer, LeaseSpec, ToLeader};
+use kos_types::lease::{Epoch, LeaseOffer, ToLeader};
 use kos_types::limits::GROUP_MAX;
 use kos_types::{
     Attr, Error, FileLock, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, SessionId, StripeId, lock,
@@ -117,12 +117,6 @@ impl ClientSession for Session {
     fn lease_message(&self, epoch: Epoch, message: ToLeader) {
         if matches!(message, ToLeader::Acquire { .. }) {
             self.count_request();
-        }
-        if let ToLeader::Acquire { request, wants } = &message
-            && LeaseSpec::read_lease_inode(wants).is_some()
-            && !self.may_get_read_leases()
-        {
-            return self.sessions.leases.refuse(self.origin.session, epoch, *request);
         }
         if !self.is_lease_message_allowed(&message) {
             return kos_types::log!("fabricd: a guest requested leases outside its directory: {message:?}");

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kos_rpc::{ShardDigest, ShardName, StripeRange};
-use kos_types::{Kind, Result, StripeId, map_unordered};
+use kos_types::{Result, StripeId, map_unordered};
 
 use super::StorageLog;
 use super::nodes::RemoteNode;
@@ -79,9 +79,7 @@ impl<'a> Reconciliation<'a> {
             known.next_if_eq(&range);
             let own = stored.filter(|(other, _)| *other == range);
             let summary = self.stripes.summary(range, &self.stripes.pool.nodes().membership())?;
-            if own.map_or_else(|| Some(ShardDigest::default()), |(_, digest)| digest)
-                != Some(summary.digest(self.node.client.node()))
-            {
+            if own.map(|(_, digest)| digest).unwrap_or_default() != summary.digest(self.node.client.node()) {
                 let (extra, missing) = self.differences(range)?;
                 for (id, index) in
                     missing.into_iter().filter(|(id, _)| *id <= newest && !in_flight.contains(id))
@@ -114,17 +112,9 @@ impl<'a> Reconciliation<'a> {
         Ok(self.outcome)
     }
 
-    /// Returns the first range from `from` on in which the node has shards, with their digest if the node can compute it.
-    fn next_stored(&self, from: Option<StripeRange>) -> Result<Option<(StripeRange, Option<ShardDigest>)>> {
-        let (Some(from), client) = (from, &self.node.client) else { return Ok(None) };
-        match client.digest(from, LIST_TIMEOUT) {
-            // Release 0.3.0 rejects the request. Any other cause makes the listing fail too.
-            Err(e) if e.kind() != Kind::TimedOut => Ok(client
-                .list(from.listing_start(), 1, LIST_TIMEOUT)?
-                .pop()
-                .map(|(id, _)| (StripeRange::of(id), None))),
-            found => Ok(found?.map(|(range, digest)| (range, Some(digest)))),
-        }
+    /// Returns the first range from `from` on in which the node has shards, with their digest.
+    fn next_stored(&self, from: Option<StripeRange>) -> Result<Option<(StripeRange, ShardDigest)>> {
+        from.map_or(Ok(None), |from| self.node.client.digest(from, LIST_TIMEOUT))
     }
 
     /// Returns the shards in a range that only the node has, and those that only the metadata expects there.

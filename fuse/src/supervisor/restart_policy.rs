@@ -52,7 +52,7 @@ impl fmt::Display for DaemonExit {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SupervisorEvent {
-    /// The daemon reported that it has finished starting. A 0.2.0 daemon also reports a cancelled handover this way.
+    /// The daemon reported that it has finished starting.
     Ready,
     Exited(DaemonExit),
     /// The supervisor received SIGTERM or SIGINT, which asks it to stop the daemon.

@@ -29,7 +29,7 @@ pub(crate) enum LinkMessageKind {
     Device = 2,
     /// Tells a new process that all inherited descriptors have been sent.
     End = 3,
-    /// Tells the supervisor that the daemon has finished starting. A 0.2.0 daemon also sends it to cancel a handover.
+    /// Tells the supervisor that the daemon has finished starting.
     Ready = 4,
     /// The attached descriptor is the connection to the supervisor. A process queues this message before an
     /// exec, and the new binary receives it.

@@ -11,7 +11,7 @@ use kos_fuse::{
 };
 use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo, cluster_files};
-use kos_types::{Kind, PERSONAL_FILES, Result, Viewer, lock};
+use kos_types::{PERSONAL_FILES, Result, Viewer, lock};
 
 /// The interval at which the mount checks for a new leader. On a cluster member, the mount also checks for
 /// new nodes at this interval.
@@ -97,11 +97,7 @@ fn read_control(client: &Client, path: &str) -> Vec<u8> {
 }
 
 fn read_personal(client: &Client, path: &str, viewer: &Viewer) -> Vec<u8> {
-    match client.control(&viewer.path(path)) {
-        // A leader of release 0.3.0 has one version for all users.
-        Err(e) if e.kind() == Kind::NotFound => read_control(client, path),
-        read => read.unwrap_or_else(|e| format!("error {e}\n").into_bytes()),
-    }
+    read_control(client, &viewer.path(path))
 }
 
 /// Starts a thread that adds new control files to this mount, such as the files of newly joined nodes. The

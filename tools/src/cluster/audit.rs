@@ -50,9 +50,6 @@ pub(crate) fn run(args: &Audit) -> Outcome {
     let uid = args.user.as_deref().map(uid_of).transpose()?;
     let path = mount.join(AUDIT_FILE);
     let log = fs::read_to_string(&path).map_err(|error| match error.kind() {
-        ErrorKind::NotFound if mount.join("sys/version").exists() => {
-            Failure::new("the audit log needs kosfs 0.3.0 on the leader; run `kos upgrade` there")
-        }
         ErrorKind::NotFound | ErrorKind::NotConnected => Failure::not_mounted(&mount),
         _ => Failure::io("read", &path, &error),
     })?;

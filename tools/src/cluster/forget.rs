@@ -90,8 +90,7 @@ fn send_request(args: &cli::Forget, host: &str, state: &DataDir, leaver: Revocat
             }
         }
         Err(_) => cli::print_error(
-            "warning: the machine may be able to join again with its token; check `kos token` once the leader runs \
-             kosfs 0.4.0",
+            "warning: the machine may be able to join again with its token; check `kos token`",
         ),
     }
     Ok(())

@@ -145,14 +145,6 @@ fn warn_of_replaced_drain(before: &Value, machine: &str) {
     }
 }
 
-fn warn_of_older_nodes(status: &Value, machine: &str) {
-    for node in stop::older_nodes(status, machine) {
-        print_error(format_args!(
-            "warning: {node} runs an older release, which may not report a failed disk; check its disks first"
-        ));
-    }
-}
-
 impl Target {
     /// Returns the mount point, and the name of the machine.
     fn find(&self) -> Outcome<(std::path::PathBuf, String)> {
@@ -179,9 +171,6 @@ fn check(target: &Target, waits: bool, timeout: Option<Duration>) -> Outcome {
         let why = match confirmed_status(&mount, &machine) {
             Ok(status) => {
                 let risks = stop::risks(&status, &machine);
-                if risks.is_empty() {
-                    warn_of_older_nodes(&status, &machine);
-                }
                 Vec::from_iter(risks.iter().map(ToString::to_string)).join("; ")
             }
             // The status is unavailable for a moment while the leadership moves.

@@ -7,7 +7,7 @@ use crate::node::member::local_metadata;
 use crate::node::member::membership::LocalMembership;
 use crate::node::nodes;
 use kos_rpc::{ActiveToken, JoinToken, list_tokens, withdraw_token};
-use kos_types::{Error, Kind, printable};
+use kos_types::{Error, printable};
 use serde_json::json;
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -40,10 +40,7 @@ pub(crate) fn run(args: &Token) -> Outcome {
             }
         },
     };
-    let failed = |error: Error| match error.kind() {
-        Kind::Invalid => Failure::new("`kos token` needs kosfs 0.4.0 on the leader; run `kos upgrade` there"),
-        _ => Failure::new(error.to_string()),
-    };
+    let failed = |error: Error| Failure::new(error.to_string());
     if let Some(id) = &args.withdraw {
         withdraw_token(&host, &node.path, id).map_err(failed)?;
         print_line(format_args!("the token {id} was withdrawn"));

@@ -82,9 +82,7 @@ impl RunningCheck {
                     waiting.update(0, 0)
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    return Err(Failure::new(
-                        "kos check needs a mount of the whole filesystem, and a leader that is newer than release 0.2.0",
-                    ));
+                    return Err(Failure::new("kos check needs a mount of the whole filesystem"));
                 }
                 Err(error) => return Err(Failure::io("write", &check.file, &error)),
             }

@@ -1,7 +1,7 @@
 //! Begins and ends a machine's maintenance through the control file, for `kos maintenance` and `scontrol`.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write as _};
+use std::io::Write as _;
 use std::path::Path;
 
 use kos_types::admin::{MAINTENANCE_FILE, NONE, REASON_BYTES_MAX};
@@ -47,10 +47,5 @@ fn send(mount: &Path, command: &str) -> Outcome<()> {
     let path = mount.join(MAINTENANCE_FILE);
     let sent =
         File::options().write(true).open(&path).and_then(|mut file| file.write_all(command.as_bytes()));
-    sent.map_err(|error| match error.kind() {
-        ErrorKind::NotFound | ErrorKind::Unsupported => Failure::new(
-            "maintenance needs kosfs 0.4.0 on all machines; upgrade them, and run `kos upgrade --finish`",
-        ),
-        _ => Failure::io("write to", &path, &error),
-    })
+    sent.map_err(|error| Failure::io("write to", &path, &error))
 }

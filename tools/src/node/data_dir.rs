@@ -233,11 +233,6 @@ impl DataDir {
         self.write("upgrade", program.as_os_str().as_bytes())
     }
 
-    /// Undoes [`Self::set_upgrade_binary`].
-    pub(crate) fn clear_upgrade_binary(&self) -> io::Result<()> {
-        self.remove("upgrade")
-    }
-
     /// Records whether the user accepts losing metadata. If so, the next daemon starts even if its metadata
     /// is damaged, and discards the unreadable parts.
     pub(crate) fn accept_loss(&self, accepts: bool) -> io::Result<()> {

@@ -58,11 +58,6 @@ pub(crate) fn mount_of(node: &DataDir) -> Outcome<Option<PathBuf>> {
 
 pub(crate) fn run(node: &DataDir) -> Outcome {
     let mount = mount_of(node)?.ok_or_else(|| not_running(node))?;
-    let file = mount.join(FILE);
-    status::read_cluster(&mount)?;
-    if !file.exists() {
-        return Err(Failure::new(kos_types::release::too_old("the leader").step()));
-    }
     if PendingUpgrade::read(&mount)?.is_none() {
         print_line("there is no upgrade to finish");
         return Ok(Exit::Done);

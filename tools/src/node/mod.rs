@@ -27,7 +27,6 @@ pub(crate) mod mount_point;
 pub(crate) mod mount_probe;
 pub(crate) mod network;
 pub(crate) mod nodes;
-mod old_release;
 pub(crate) mod rack;
 mod relocation;
 mod replace_disk;

@@ -143,7 +143,7 @@ fn sync(mount: &Path, node: Option<&DataDir>) -> Outcome {
 fn await_recoding(mount: &Path) -> Outcome<()> {
     let path = mount.join(RecodingProgress::FILE);
     let read = || match std::fs::read(&path) {
-        // Guests have no control files, and release 0.2.0 lacks this one.
+        // Guests have no control files.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(RecodingProgress::default()),
         Ok(text) if text.starts_with(b"error control file") => Ok(RecodingProgress::default()),
         Err(error) => Err(Failure::io("read", &path, &error)),

@@ -27,11 +27,6 @@ pub(crate) const RESTART: &str = "--restart";
 pub(crate) const RESCUE: &str = "--rescue";
 /// The time allowed for agents to exit. An agent normally needs about a second to stop its tasks.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long to wait after `SIGTERM` before also sending `SIGINT` to a job agent.
-///
-/// An agent of kosfs 0.1.0 ignores `SIGTERM` once the daemon has rejected it. Such an agent has no tasks
-/// left, so `SIGINT` stops it safely.
-const SIGINT_DELAY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
 /// The subcommand that runs `fabricd` as the GPU memory process.
@@ -48,9 +43,6 @@ pub(crate) struct RunFile {
     #[serde(default)]
     pub(crate) outlives: Option<bool>,
     pub(crate) mount: PathBuf,
-    /// How often the daemon was asked to restart but could not.
-    #[serde(default)]
-    pub(crate) cancelled_restarts: u64,
 }
 
 impl RunFile {
@@ -154,16 +146,6 @@ fn scan_processes(data_dir: &DataDir) -> io::Result<Vec<(i32, ProcessRole)>> {
     Ok(found)
 }
 
-/// Returns the PID and role of each daemon and agent of the data directory.
-pub(crate) fn serving(data_dir: &DataDir) -> io::Result<Vec<(i32, &'static str)>> {
-    let describe = |(pid, role)| match role {
-        ProcessRole::DaemonProcess | ProcessRole::Store => Some((pid, "daemon")),
-        ProcessRole::Agent => Some((pid, "job agent")),
-        ProcessRole::Supervisor | ProcessRole::StoreSupervisor | ProcessRole::GpuMemory => None,
-    };
-    Ok(scan_processes(data_dir)?.into_iter().filter_map(describe).collect())
-}
-
 /// Returns the PIDs of all `fabricd` processes of the data directory.
 pub(crate) fn all(data_dir: &DataDir) -> io::Result<Vec<i32>> {
     Ok(scan_processes(data_dir)?.into_iter().map(|(pid, _)| pid).collect())
@@ -199,15 +181,12 @@ pub(crate) fn gpu_memory(data_dir: &DataDir) -> io::Result<Vec<i32>> {
 pub(crate) fn stop_agents(data_dir: &DataDir) -> io::Result<usize> {
     let all = agents(data_dir)?;
     let start = Instant::now();
-    let mut signals = [(Duration::ZERO, Signal::TERM), (SIGINT_DELAY, Signal::INT)].into_iter().peekable();
+    all.iter().try_for_each(|&pid| signal(pid, data_dir, Signal::TERM))?;
     while all.iter().any(|&pid| has_role(pid, data_dir, PidSource::Scanned, ProcessRole::Agent)) {
         let waited = start.elapsed();
         if waited > AGENT_STOP_TIMEOUT {
             let pids: Vec<_> = agents(data_dir)?.iter().map(ToString::to_string).collect();
             return Err(io::Error::other(format!("the agents did not exit (pid {})", pids.join(", "))));
-        }
-        if let Some((_, how)) = signals.next_if(|(at, _)| waited >= *at) {
-            all.iter().try_for_each(|&pid| signal(pid, data_dir, how))?;
         }
         std::thread::sleep(POLL);
     }
@@ -363,8 +342,7 @@ mod tests {
     #[test]
     fn run_json_is_read_and_its_damage_is_an_error() {
         let run = RunFile::parse(br#"{"pid":7,"mount":"/kos","started":1,"more":[]}"#).ok();
-        let expected =
-            RunFile { pid: 7, supervisor: None, outlives: None, mount: "/kos".into(), cancelled_restarts: 0 };
+        let expected = RunFile { pid: 7, supervisor: None, outlives: None, mount: "/kos".into() };
         assert_eq!(run.as_ref(), Some(&expected));
         let run = RunFile::parse(br#"{"pid":7,"supervisor":6,"mount":"/kos","started":1}"#).ok();
         assert_eq!(run, Some(RunFile { supervisor: Some(6), ..expected }));

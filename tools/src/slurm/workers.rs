@@ -80,8 +80,7 @@ pub(super) fn all(tree: &JobsDir) -> SlurmResult<Vec<Worker>> {
 
 fn connected(worker: &Value, hosts: &HashMap<String, String>) -> Worker {
     let number = |key: &str| worker[key].as_u64().unwrap_or(0);
-    // Release 0.3.0 reports only the number of tasks.
-    let (cores, cores_used) = (number("slots"), number("slots_used").max(number("busy")));
+    let (cores, cores_used) = (number("slots"), number("slots_used"));
     let state = match worker["state"].as_str() {
         Some("up") if cores_used == 0 => "idle",
         Some("up") if cores_used < cores => "mix",

@@ -51,9 +51,8 @@ fn node_name(node: &Value) -> String {
     format!("node-{}", node["id"])
 }
 
-/// Release 0.3.0 does not report a worker's machine, but a worker is usually named after it.
 fn machine_of(worker: &Value) -> &str {
-    worker["machine"].as_str().or_else(|| worker["name"].as_str()).unwrap_or_default()
+    worker["machine"].as_str().unwrap_or_default()
 }
 
 /// Returns the names of the machines that `name` can mean: a node's name or number, a worker's name, or a host name.
@@ -112,12 +111,6 @@ pub fn risks(status: &Value, machine: &str) -> Vec<StopRisk> {
     risks
 }
 
-/// Returns the other nodes that run an older release. Release 0.3.0 can overlook a failed disk.
-#[must_use]
-pub fn older_nodes(status: &Value, machine: &str) -> Vec<String> {
-    list(&status["upgrade"], "older").map(|id| format!("node-{id}")).filter(|name| name != machine).collect()
-}
-
 fn storage_risks(status: &Value, node: &Value) -> Vec<StopRisk> {
     let (own, others): (Vec<_>, Vec<_>) =
         list(status, "nodes").partition(|other| other["host"] == node["host"]);
@@ -172,7 +165,7 @@ mod tests {
     fn cluster(count: u64) -> Value {
         let node = |id| json!({ "id": id, "host": format!("gpu{id}.lab"), "addr": format!("10.0.0.{id}:7660"), "spare": true, "copy": "in sync" });
         json!({ "nodes": Vec::from_iter((1..=count).map(node)), "leader": 1, "leader_may_fail": count > 2, "nodes_may_fail": 1,
-            "workers": [{ "name": "node-2-1", "machine": "node-2", "host": "gpu2.lab", "busy": 0 }, { "name": "worker-a", "host": "spot", "busy": 2 }] })
+            "workers": [{ "name": "node-2-1", "machine": "node-2", "host": "gpu2.lab", "busy": 0 }, { "name": "worker-a", "machine": "worker-a", "host": "spot", "busy": 2 }] })
     }
 
     #[test]
@@ -228,14 +221,6 @@ mod tests {
         assert_eq!(risks(&status, "node-1"), [StopRisk::Leads]);
         status["maintenance"] = (1..=3).map(window).collect();
         assert_eq!(risks(&status, "node-1"), []);
-    }
-
-    #[test]
-    fn older_nodes_are_those_on_which_the_stopped_machine_relies() {
-        let mut status = cluster(3);
-        assert!(older_nodes(&status, "node-2").is_empty());
-        status["upgrade"] = json!({ "older": [2, 3] });
-        assert_eq!(older_nodes(&status, "node-2"), ["node-3"]);
     }
 
     #[test]

@@ -235,7 +235,7 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// Removes entries below `dir` for a fraction of a second, as far as `user` may remove them.
     ///
     /// # Errors
-    /// `Unsupported`, or `Invalid` from a leader of release 0.3.0; the caller then removes the entries one by one.
+    /// `Unsupported`; the caller then removes the entries one by one.
     fn empty_dir(&self, _dir: Ino, _user: &Viewer, _progress: TreeRemoval) -> Result<TreeRemoval> {
         Err(crate::Error::new(crate::Kind::Unsupported, "these entries must be removed one by one"))
     }

@@ -49,7 +49,7 @@ impl Filesystem {
     /// Fails if the mount table or the filesystem cannot be read.
     pub fn at(main: &Path) -> io::Result<Self> {
         Self::in_table(table()?, main, || match fs::read_to_string(main.join(SOURCES_FILE)) {
-            // Guests and release 0.3.0 lack the file.
+            // Guests lack the file.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(String::new()),
             sources => sources,
         })

@@ -61,7 +61,6 @@ impl LinkedDir {
 
     /// Shows an error to the user, unless another one has just been shown.
     pub(super) fn warn(&self, error: &Error) {
-        // Release 0.2.0 refuses this command. Its reads then time out as usual.
         if let Some(left) = error.retry_after.filter(|_| error.is_rate_limit)
             && let Err(error) = calls::send(&self.handle, &FetcherCommand::RateLimited(left))
         {

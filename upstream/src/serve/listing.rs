@@ -44,13 +44,7 @@ fn import(dir: &LinkedDir, is_first: bool) -> Result<ListedPaths> {
                     "more than {OBJECTS_MAX} files and directories; use a longer prefix"
                 )));
             }
-            match import_folders(dir, &page.folders) {
-                // A leader of release 0.2.0 knows no folders. Folders that contain files appear anyway.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    dir.warn(&Error::from(error).context("empty folders are left out"))
-                }
-                imported => imported.map_err(failed)?,
-            }
+            import_folders(dir, &page.folders).map_err(failed)?;
             for object in page.objects {
                 batch
                     .push(object.path.len() + object.version.len() + object.commit.len(), object)

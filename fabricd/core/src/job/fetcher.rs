@@ -96,7 +96,6 @@ mod tests {
             effects: Vec::new(),
             moved: BTreeMap::new(),
             ignores_quotas: false,
-            is_upgraded: &|| true,
         };
         tree::make_tree(&mut txn).expect("job directories");
         test(&mut txn);

@@ -110,11 +110,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         }
         JobOp::Quarantine(id) => lifecycle::quarantine(txn, *id)?,
         JobOp::Policy(text) => {
-            // A leader of the previous release would drop the whole policy.
-            if !sched::SchedulingPolicy::parse(text)?.isolation.is_default() && !(txn.is_upgraded)() {
-                let what = "writable, tmp_dir and host_sandbox cannot be set until the upgrade is finished";
-                return Err(kos_types::Error::new(kos_types::Kind::Unsupported, what));
-            }
+            sched::SchedulingPolicy::parse(text)?;
             txn.tables.put(keys::POLICY.to_vec(), text.clone().into_bytes());
             return Ok(Reply::Done);
         }

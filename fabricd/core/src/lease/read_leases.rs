@@ -12,7 +12,7 @@ use kos_types::{Ino, SessionId};
 
 use super::holders::HolderBitmaps;
 use super::table::LeaseTable;
-use super::{Epoch, Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
+use super::{Epoch, Lane, Span, TREE, ToClient};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadLeaseTable {
@@ -80,16 +80,6 @@ impl LeaseTable {
             }
         }
         self.release_read_lease(session, ino);
-    }
-
-    /// Answers an `Acquire` message for a read lease at once. Only mounts of release 0.1.0 request read
-    /// leases in this way.
-    pub(super) fn grant_read_lease(&mut self, session: SessionId, request: RequestId, ino: Ino) {
-        if !self.try_read_lease(session, ino) {
-            return self.send(session, ToClient::Refused { request });
-        }
-        let (id, grants) = (self.next_id(), Vec::from([LeaseSpec::attr(ino, Mode::Shared)]));
-        self.send(session, ToClient::Granted { request, id, grants });
     }
 
     /// Records a read lease. Returns false if the inode is being changed, or if a limit is reached.

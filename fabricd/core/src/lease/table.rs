@@ -561,10 +561,7 @@ impl LeaseTable {
                 }
             }
             ToLeader::Renew { sent } => self.renew(now, session, sent),
-            ToLeader::Acquire { request, wants } => match LeaseSpec::read_lease_inode(&wants) {
-                Some(ino) => self.grant_read_lease(session, request, ino),
-                None => self.enqueue(session, request, wants),
-            },
+            ToLeader::Acquire { request, wants } => self.enqueue(session, request, wants),
             ToLeader::Cancel { request } => {
                 if let Some(&arrival) = self.arrival_by_id.get(&(session, request)) {
                     self.drop_request(arrival);

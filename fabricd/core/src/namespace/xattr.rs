@@ -92,13 +92,6 @@ pub(crate) fn set_xattr<T: MetadataRead>(
 }
 
 fn mark_standby<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
-    // A machine of the previous release would ignore the attribute.
-    if !(txn.is_upgraded)() {
-        return Err(Error::new(
-            Kind::Unsupported,
-            "user.kos.standby cannot be set until the upgrade is finished",
-        ));
-    }
     if txn.live_dir(ino)?.attr.is_in_cache_tree() {
         return Err(Error::new(
             Kind::Invalid,

@@ -255,16 +255,3 @@ fn removing_an_unfinished_job_cancels_a_tree_of_dependents() {
     rmdir(&mut fs, FIRST).expect("removes");
     assert_backlog_leads_to(&mut fs, JobState::Cancelled);
 }
-
-#[test]
-fn backlog_of_version_3_is_used_before_the_upgrade_is_finished() {
-    let mut fs = with_dependents(|id| id - 1);
-    fs.run_before_upgrade(Op::Job(JobOp::Cancel(FIRST))).expect("cancels");
-    assert_backlog_leads_to(&mut fs, JobState::Cancelled);
-
-    let (mut fs, ino) = large_directory(FILES);
-    let mode = kos_types::XattrMode::Any;
-    fs.run_before_upgrade(Op::SetXattr { ino, name: QUOTA.into(), value: b"bytes=1G".into(), mode })
-        .expect("sets the quota");
-    assert!(has_work(&fs));
-}

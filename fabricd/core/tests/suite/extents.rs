@@ -91,19 +91,25 @@ fn truncation_in_steps_matches_one_at_once_whatever_follows() {
         &|fs, _| drop(fs.run(Op::TakeSnapshot { name: b"during".into() }).expect("a snapshot")),
     ];
     for change in changes {
-        let [(mut fs, ino), (at_once, _)] = [true, false].map(|is_upgraded| {
+        let [(mut fs, ino), (at_once, _)] = [false, true].map(|finishes_first| {
             let mut fs = Fs::new();
             let ino = comb(&mut fs, "comb", 2);
-            let set = SetAttr { size: Some(SetSize { size: 9 }), ..SetAttr::default() };
-            let op = Op::SetAttr { ino, set };
-            if is_upgraded { fs.run(op) } else { fs.run_before_upgrade(op) }.expect("truncates");
-            assert_eq!(is_truncating(&fs, ino), is_upgraded);
+            size(&mut fs, ino, 9);
+            assert!(is_truncating(&fs, ino));
+            if finishes_first {
+                let kept = map(&fs, ino, 0, 4 * EXTENTS);
+                assert_eq!(
+                    bytes(&kept),
+                    (0..9).map(|at| (at % 2 == 0).then_some(at / 2)).collect::<Vec<_>>()
+                );
+                finish_truncation(&mut fs, ino, &kept);
+            }
             change(&mut fs, ino);
             (fs, ino)
         });
         finish_truncation(&mut fs, ino, &map(&at_once, ino, 0, 4 * EXTENTS));
-        let bytes = |fs: &Fs| read::inode(&fs.tables, ino).expect("exists").attr.bytes;
-        assert_eq!(bytes(&fs), bytes(&at_once));
+        let used = |fs: &Fs| read::inode(&fs.tables, ino).expect("exists").attr.bytes;
+        assert_eq!(used(&fs), used(&at_once));
     }
 }
 

@@ -1,6 +1,6 @@
 //! An in-memory filesystem for tests, with helper methods that each apply one command.
 
-use kos_core::{CommandEffect, InMemoryMetadata, apply, apply_in_cluster, initialise};
+use kos_core::{CommandEffect, InMemoryMetadata, apply, initialise};
 use kos_types::{
     Attr, Command, Cred, ExtentPut, FileKind, Ino, Op, Origin, Placement, Policy, RenameMode, Reply, Result,
     StripeId, Time, XattrMode,
@@ -42,15 +42,6 @@ impl Fs {
         let applied = apply(&self.tables, &Command { now, origin, op, placements: placed })?;
         self.tables.write(applied.changes);
         self.freed = applied.effects.iter().map(|&CommandEffect::Free(id)| id).collect();
-        Ok(applied.reply)
-    }
-
-    /// Applies a command as in a cluster where a machine may still run the previous release.
-    pub(crate) fn run_before_upgrade(&mut self, op: Op) -> Result<Reply> {
-        let now = Time { secs: self.clock, nanos: 0 };
-        let command = Command { now, origin: Origin::default(), op, placements: Vec::new() };
-        let applied = apply_in_cluster(&self.tables, &command, &|| false)?;
-        self.tables.write(applied.changes);
         Ok(applied.reply)
     }
 

@@ -2,7 +2,7 @@
 
 use kos_core::job::spec::{self, Spec};
 use kos_core::job::umask;
-use kos_types::{JobOp, Op, Submitter};
+use kos_types::{JobOp, Submitter};
 
 use crate::job::{run, start, submit};
 
@@ -110,6 +110,6 @@ fn submitters_umask_is_stored_with_the_job() {
 }
 
 #[test]
-fn umask_key_is_accepted_before_the_upgrade_is_finished() {
-    start().run_before_upgrade(Op::Job(submission("command: x\numask: 002", None))).expect("accepted");
+fn umask_key_is_accepted() {
+    run(&mut start(), submission("command: x\numask: 002", None)).expect("accepted");
 }

@@ -237,7 +237,7 @@ pub fn announce_worker(host: &str, state: &Path) -> Result<String> {
 /// node.
 ///
 /// # Errors
-/// As [`join`], or `Invalid` if the leader runs release 0.3.0.
+/// As [`join`].
 pub fn list_tokens(host: &str, state: &Path) -> Result<Vec<ActiveToken>> {
     match call_leader(host, state, &JoinRequest::Tokens)? {
         JoinResponse::Tokens(tokens) => Ok(tokens),

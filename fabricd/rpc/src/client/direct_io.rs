@@ -56,12 +56,9 @@ impl Client {
             if policy.class == kos_types::Class::Disk { HashKind::Blake3 } else { HashKind::Xxh3 };
         let is_small = data.len() < CONFIRMED_BYTES_MIN;
         let request = if is_small { MountRequest::AssignSmallStripe } else { MountRequest::AssignStripe };
-        let assigned = self.assign_stripe(&request(policy)).inspect_err(|e| {
-            // A leader of release 0.3.0 rejects only small stripes.
-            if e.kind() != Kind::Invalid {
-                self.nodes.write_backoff.record_failure();
-            }
-        })?;
+        let assigned = self
+            .assign_stripe(&request(policy))
+            .inspect_err(|_| self.nodes.write_backoff.record_failure())?;
         let (stripe, len) = (assigned.stripe, data.len() as u64);
         let confirm = |()| {
             if is_small {

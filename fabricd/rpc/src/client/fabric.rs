@@ -47,11 +47,7 @@ impl Fabric for Client {
     }
 
     fn sync_inode(&self, ino: Ino) -> Result<()> {
-        match self.call(&MountRequest::SyncInode(ino)) {
-            // The leader runs release 0.2.0.
-            Err(e) if e.kind() == Kind::Invalid => self.sync(),
-            synced => synced.map(drop),
-        }
+        self.call(&MountRequest::SyncInode(ino)).map(drop)
     }
 
     fn flush_mounts(&self) -> Result<()> {
@@ -77,11 +73,7 @@ impl Fabric for Client {
     }
 
     fn report_slow_files(&self, files: &[(Ino, Duration)]) -> Result<()> {
-        match self.call_once(&MountRequest::SlowFiles(files.to_vec())) {
-            // A leader of release 0.2.0 delays no writer.
-            Err(e) if e.kind() != Kind::Invalid => Err(e),
-            _ => Ok(()),
-        }
+        self.call_once(&MountRequest::SlowFiles(files.to_vec())).map(drop)
     }
 
     fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {

@@ -1,7 +1,7 @@
 //! Keeps a mount with its own cluster after two parts of a cluster were recovered separately. Both parts accept
 //! the mount's certificate, but the same inode numbers and stripe IDs mean different things in each.
 
-use kos_types::{Kind, lock};
+use kos_types::lock;
 
 use super::session_state::KnownCluster;
 use super::{Attachments, Client, TransportError, round_trip};
@@ -33,8 +33,6 @@ impl Client {
         let mut known = lock(&self.lineage);
         let ids: Vec<u64> = match response {
             Ok(MountResponse::Bytes(ids)) => decode(&ids).map_err(ConnectError::Permanent)?,
-            // The leader runs release 0.2.0.
-            Err((Kind::Invalid, _)) => known.ids.clone(),
             other => return Err(ConnectError::Temporary(format!("unexpected response: {other:?}"))),
         };
         if has_diverged(&known.ids, &ids) {

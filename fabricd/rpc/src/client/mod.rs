@@ -274,7 +274,7 @@ impl Client {
     /// unreachable.
     ///
     /// # Errors
-    /// `NotFound` if the leader runs an older release; `NotPermitted` for guests; `Io`.
+    /// `NotPermitted` for guests; `Io`.
     pub fn report_calls(&self, json: Vec<u8>) -> Result<()> {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }

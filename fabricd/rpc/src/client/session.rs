@@ -176,16 +176,13 @@ impl Client {
         })
     }
 
-    /// Sends this client's protocol version. A leader of release 0.1.0 rejects the request as invalid.
+    /// Sends this client's protocol version.
     fn send_version(&self, stream: &Stream, term: u64) -> std::result::Result<(), ConnectError> {
         let request = encode(&MountRequest::Version(MOUNT_VERSION)).map_err(ConnectError::Permanent)?;
         match round_trip(stream, &request, b"", &mut Attachments::default()) {
             Ok(Ok(_)) => {
                 lock(&self.registration).version_term = Some(term);
                 Ok(())
-            }
-            Ok(Err((Kind::Invalid, _))) => {
-                Err(ConnectError::Permanent(kos_types::release::too_old("the leader")))
             }
             Ok(Err((_, why))) => Err(ConnectError::Temporary(why)),
             Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => {

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock};
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock, version};
 use rustix::net::{RecvFlags, recv};
 
 use super::fence::{ClusterTerm, RemovalEpochs};
@@ -326,7 +326,7 @@ impl ShardClient {
     /// Finds the first range from `from` on in which the node has shards, and returns their digest.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`, or a rejection from an older version.
+    /// `TimedOut`, `Io`.
     pub fn digest(&self, from: StripeRange, timeout: Duration) -> Result<Option<(StripeRange, ShardDigest)>> {
         match self.send_request(&ShardRequest::Digest(from), &[], timeout)?.response(&mut [])? {
             ShardResponse::Digest(found) => Ok(found),
@@ -337,7 +337,7 @@ impl ShardClient {
     /// Tells the node that the node `own` is stopping cleanly.
     ///
     /// # Errors
-    /// `TimedOut`, or a rejection from an older version.
+    /// `TimedOut`.
     pub fn announce_stop(&self, own: NodeId, timeout: Duration) -> Result<()> {
         self.send_request(&ShardRequest::AnnounceStop(own), &[], timeout)?.done()
     }
@@ -345,7 +345,7 @@ impl ShardClient {
     /// Asks the node whether the node `other` has announced a stop, and has not started since.
     ///
     /// # Errors
-    /// `TimedOut`, or a rejection from an older version.
+    /// `TimedOut`.
     pub fn has_stopped(&self, other: NodeId, timeout: Duration) -> Result<bool> {
         match self.send_request(&ShardRequest::HasStopped(other), &[], timeout)?.response(&mut [])? {
             ShardResponse::HasStopped(has_stopped) => Ok(has_stopped),
@@ -367,7 +367,7 @@ impl ShardClient {
     /// Returns how long the node's oldest unfinished shard write has been running.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`, or a rejection from an older version.
+    /// `TimedOut`, `Io`.
     pub fn oldest_write_age(&self, timeout: Duration) -> Result<Duration> {
         match self.send_request(&ShardRequest::OldestWriteAge, &[], timeout)?.response(&mut [])? {
             ShardResponse::OldestWriteAge(millis) => Ok(Duration::from_millis(millis.into())),
@@ -389,11 +389,14 @@ impl ShardClient {
     /// Returns the node's kosfs version and commit.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`; `Unsupported` if the node runs release 0.1.0.
+    /// `TimedOut`, `Io`; `Unsupported` if the node's release is too old to run beside this one.
     pub fn version(&self, timeout: Duration) -> Result<String> {
-        self.describe(MachinePart::Version, timeout).map_err(|e| {
-            if e.kind() == Kind::Invalid { kos_types::release::too_old(self.node().name()) } else { e }
-        })
+        match self.describe(MachinePart::Version, timeout) {
+            Ok(text) => version::check(self.node().name(), &text).map(|()| text),
+            // The node is too old to know the request.
+            Err(e) if e.kind() == Kind::Invalid => Err(version::too_old(self.node().name())),
+            Err(e) => Err(e),
+        }
     }
 
     /// Returns a human-readable description of one part of the node's hardware.
@@ -410,7 +413,7 @@ impl ShardClient {
     /// Returns the host name of the node's machine.
     ///
     /// # Errors
-    /// `TimedOut`, `Io`, or a rejection from an older version.
+    /// `TimedOut`, `Io`.
     pub fn hostname(&self, timeout: Duration) -> Result<String> {
         match self.send_request(&ShardRequest::Hostname, &[], timeout)?.response(&mut [])? {
             ShardResponse::Text(name) if is_valid_hostname(&name) => Ok(name),
@@ -523,8 +526,7 @@ impl ShardClient {
     /// Sends the next chunk of a metadata backup for the node to store.
     ///
     /// # Errors
-    /// `TimedOut`; `Exists` if the node already has the backup; or the error that the node returns, including
-    /// a rejection from an older version.
+    /// `TimedOut`; `Exists` if the node already has the backup; or the error that the node returns.
     pub fn backup(&self, chunk: BackupChunk, bytes: &[u8], timeout: Duration) -> Result<()> {
         self.send_request(&ShardRequest::Backup(chunk), &[bytes], timeout)?.done()
     }

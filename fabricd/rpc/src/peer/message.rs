@@ -86,7 +86,7 @@ pub(crate) enum ShardRequest {
     /// Reads this many zeros, to test or measure the connection.
     Zeros(u32),
     /// Finds the first range from this one on in which the node has shards, and returns the digest of what `List` would
-    /// return for it. Release 0.3.0 rejects this request and the next two.
+    /// return for it.
     Digest(StripeRange),
     /// Announces that this other node is stopping cleanly.
     AnnounceStop(NodeId),
@@ -103,7 +103,6 @@ pub enum RepairTask {
     /// shard, or enough other shards of the stripe to compute it.
     Rebuild { shard: ShardName, class: Class, pin: Pin, sources: Vec<ShardSource> },
     /// Joins parts of other stripes into a new stripe, and sends its shards to `targets`, without syncing them.
-    /// Release 0.3.0 rejects this task.
     Pack { stripe: StripeId, policy: Policy, parts: Vec<PackedPart>, targets: Vec<ShardSource> },
 }
 
@@ -271,15 +270,15 @@ pub enum MachinePart {
     Gpus,
     /// The machine's rack name, which is empty if none is configured.
     Rack,
-    /// The kosfs version and commit that the node runs. Release 0.1.0 rejects this part.
+    /// The kosfs version and commit that the node runs.
     Version,
-    /// The requests and jobs that have recently crashed a daemon, as JSON. Release 0.2.0 rejects this part.
+    /// The requests and jobs that have recently crashed a daemon, as JSON.
     Crashes,
-    /// The transport that each machine last used to reach the node, as JSON. Release 0.2.0 rejects this part.
+    /// The transport that each machine last used to reach the node, as JSON.
     Transports,
-    /// The names of the background threads that have recently panicked. Release 0.3.0 rejects this part.
+    /// The names of the background threads that have recently panicked.
     Panics,
-    /// What keeps the node's metadata replica from leading or voting, as JSON. Release 0.3.0 rejects this part.
+    /// What keeps the node's metadata replica from leading or voting, as JSON.
     Replica,
 }
 

@@ -544,7 +544,7 @@ fn handle_node_request<H: ShardStore>(
 ) -> Result<(ShardResponse, usize)> {
     let answer = match request {
         ShardRequest::Sync(shards) => ShardResponse::Shards(store.sync(&shards)?),
-        ShardRequest::Free(_) => return Err(kos_types::release::too_old("the leader")),
+        ShardRequest::Free(_) => return Err(kos_types::version::too_old("the leader")),
         ShardRequest::Remove { epoch, how, shards } => {
             let remove = || match how {
                 _ if shards.is_empty() => Ok(()),

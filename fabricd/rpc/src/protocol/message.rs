@@ -230,8 +230,7 @@ pub(crate) enum MountRequest {
     /// but handles this request at once.
     RestoreLock(Ino, FileLock),
     /// Applies a change to a directory entry, like `Propose`. The response also includes the attributes of
-    /// the parent directory (`dir`). The request can optionally open the file that it creates. A leader that
-    /// runs an older release rejects this request as invalid.
+    /// the parent directory (`dir`). The request can optionally open the file that it creates.
     ProposeIn {
         seq: u64,
         answered: u64,
@@ -298,16 +297,15 @@ pub(crate) enum MountRequest {
     EndRestart(SessionId),
     /// Makes all mounts commit their buffered writes.
     FlushMounts,
-    /// Like `Sync`, but first converts the inode's data to its policy. Release 0.2.0 rejects this request.
+    /// Like `Sync`, but first converts the inode's data to its policy.
     SyncInode(Ino),
-    /// Asks for the cluster's current ID and its earlier IDs. Release 0.2.0 rejects this request.
+    /// Asks for the cluster's current ID and its earlier IDs.
     ClusterIds,
-    /// See `Fabric::report_slow_files`. Release 0.2.0 rejects this request.
+    /// See `Fabric::report_slow_files`.
     SlowFiles(Vec<(Ino, Duration)>),
-    /// Like `AssignStripe`, but the commit that registers the stripe takes the place of `ConfirmStripe`. Release 0.3.0
-    /// rejects this request.
+    /// Like `AssignStripe`, but the commit that registers the stripe takes the place of `ConfirmStripe`.
     AssignSmallStripe(Policy),
-    /// See `Fabric::empty_dir`. Release 0.3.0 rejects this request.
+    /// See `Fabric::empty_dir`.
     EmptyDir(Ino, Viewer, TreeRemoval),
 }
 

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use kos_types::crash_guard::{self, CrashGuard};
 use kos_types::fabric::Files as _;
 use kos_types::lease::ClientClock;
-use kos_types::{Access, Cache, Fabric, Ino, release};
+use kos_types::version::{CLUSTER_VERSION_MIN, too_old};
+use kos_types::{Access, Cache, Fabric, Ino};
 use kos_types::{Error, Kind, NodeId, ROOT, Result, lock};
 
 use crate::auth::rights::Guest;
@@ -334,10 +335,10 @@ fn serve_mount<H: RpcBackend>(
             version = stated;
         }
         if request == Ok(MountRequest::Leases) {
-            if version < release::CLUSTER_VERSION_MIN {
+            if version < CLUSTER_VERSION_MIN {
                 // The mount tries again at once, and each refusal is logged.
                 thread::sleep(Duration::from_secs(2));
-                return refuse(stream, &release::too_old("this mount"));
+                return refuse(stream, &too_old("this mount"));
             }
             session.set_client_version(version);
             frame::send(

@@ -27,7 +27,7 @@ impl DaemonView {
             self.admin_file(
                 admin::COMMANDS_FILE,
                 |_| Ok(admin::COMMANDS_HELP.to_owned()),
-                |_, _| Err(kos_types::release::too_old("this mount")),
+                |_, _| Err(kos_types::version::too_old("this mount")),
             ),
         ]
     }

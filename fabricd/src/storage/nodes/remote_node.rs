@@ -347,7 +347,7 @@ impl RemoteNode {
         let oldest_write_age = match self.client.oldest_write_age(SHORT_TIMEOUT) {
             Ok(age) => age,
             Err(e) if e.kind() == Kind::TimedOut => return self.mark_unreachable(&e),
-            // Older releases reject this query. Their disks count as healthy, so that they get shards.
+            // Another error is no sign of a stalled disk.
             Err(_) => Duration::ZERO,
         };
         if oldest_write_age >= STALL_THRESHOLD {
@@ -428,7 +428,6 @@ impl RemoteNode {
         *known = match answer {
             // The next poll asks again.
             Err(e) if e.kind() == Kind::TimedOut => Some(known.unwrap_or_default()),
-            // Older releases reject the query.
             answer => answer.ok().and_then(|text| serde_json::from_str(&text).ok()),
         };
     }
@@ -472,7 +471,6 @@ impl RemoteNode {
             // Keep the last report, and ask again at the next poll.
             return self.uses_only_tcp.store(false, Ordering::Relaxed);
         }
-        // Older releases reject this query, and use only TCP.
         let transports = answer.ok().and_then(|text| serde_json::from_str(&text).ok()?);
         self.uses_only_tcp.store(transports.is_none(), Ordering::Relaxed);
         *lock(&self.transports) = transports;

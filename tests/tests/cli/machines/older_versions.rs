@@ -1,6 +1,7 @@
 //! Tests that stopped clusters of older releases open. A cluster that did not use Raft must switch to it.
 //!
 //! The tests start from archived data directories of three machines:
+//! - `formatN`: a cluster with on-disk format N, and a listing of its files.
 //! - `versionN`: a Raft cluster at cluster version N with a file named `before`. Machine 3 was stopped first.
 //! - `legacy-crashed`: all three machines ran release 0.1.0. A file named `before` was synced, and then the
 //!   machines were killed.
@@ -44,11 +45,11 @@ fn await_three_replicas(machines: &[Machine]) {
     wait_for("three replicas", || machines.iter().all(|machine| machine.replicas_in_sync() == 3));
 }
 
-#[test]
-fn pre_release_cluster_migrates_and_survives_its_leader() {
-    let (machines, _switch) = restore("format6-1500aec");
+/// Starts a stored cluster, and compares its files with the stored listing before and after its first machine stops.
+fn open_and_compare(name: &str) {
+    let (machines, _switch) = restore(name);
     let states = repository().join("tests/states");
-    let expected = fs::read_to_string(states.join("machines/format6-1500aec.expected")).expect("the listing");
+    let expected = fs::read_to_string(states.join(format!("machines/{name}.expected"))).expect("the listing");
     let list = |machine: &Machine| {
         machine.expect(&["python3", &states.join("look.py").display().to_string(), "/kos"])
     };
@@ -62,16 +63,30 @@ fn pre_release_cluster_migrates_and_survives_its_leader() {
     assert_eq!(list(second), expected);
 }
 
+#[test]
+fn pre_release_cluster_migrates_and_survives_its_leader() {
+    open_and_compare("format6-1500aec");
+}
+
+#[test]
+fn stopped_cluster_of_0_3_0_opens() {
+    open_and_compare("format7-62dfd75e");
+}
+
+#[test]
+fn stopped_cluster_of_0_4_0_opens() {
+    open_and_compare("format7-8c36edeb");
+}
+
 /// Starts two machines of a stored Raft cluster, and then the one that had stopped first.
 fn open_with_a_late_machine(name: &str) {
     let (machines, _switch) = restore(name);
     start_together(&machines[..2]);
     assert_intact(&machines[1], "before");
-    assert_eq!(machines[1].status()["upgrade"]["version"], 3, "version 4 needs all machines");
+    assert!(machines[1].status()["upgrade"].is_null(), "a majority raises the version to the minimum");
     machines[2].kos(&UP);
     await_three_replicas(&machines);
-    machines[2].kos(&["upgrade", "--finish"]);
-    wait_for("the newest cluster version", || machines[1].status()["upgrade"].is_null());
+    assert!(machines[2].kos(&["upgrade", "--finish"]).contains("no upgrade to finish"));
     wait_for("full redundancy", || machines[2].status()["health"] == "ok");
     machines[2].kos(&["check", "--deep"]);
     machines[0].kos(&["down"]);

@@ -2,7 +2,7 @@
 //! file straight from its cached copy, without asking the daemon.
 
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use kos_tests::seal::{map, seal, start_if_passthrough, unseal, write_sealed};
@@ -63,20 +63,12 @@ fn passthrough_file_stays_readable_and_sealed_across_restarts() {
 }
 
 #[test]
-fn upgrade_from_0_2_0_keeps_a_cached_copy_and_removes_its_second_name() {
+fn upgrade_keeps_a_mapped_cached_copy() {
     let Some(mut daemon) = start_if_passthrough(|| Daemon::supervised(256 << 20)) else { return };
     let data = Rng::new(4).bytes(3 * MIB);
     let path = write_sealed(&daemon, daemon.mem().join("file"), &data);
     let mapping = map(&File::open(&path).expect("open"));
-    // Release 0.2.0 creates this link when it hands the mount over.
-    let (old_dir, ino) = (daemon.ram().join("copies"), fs::metadata(&path).expect("stat").ino());
-    let copy =
-        fs::read_dir(daemon.ram().join("near")).expect("cache").next().expect("a copy").expect("entry");
-    fs::create_dir(&old_dir)
-        .and_then(|()| fs::hard_link(copy.path(), old_dir.join(ino.to_string())))
-        .expect("move");
     daemon.upgrade();
-    wait_for("the old names to go", || !old_dir.exists());
     assert_eq!(daemon.metric("kos_copies_bytes"), data.len() as u64);
     assert_eq!((daemon.metric("kos_copies_made_total"), unseal(&path)), (0, Err(Errno::BUSY)));
     assert!(mapping[..] == data);

@@ -25,8 +25,6 @@ use std::{fs, thread};
 
 const NAME_BYTES_MAX: usize = 32;
 const STATE_BYTES_MAX: u64 = 64 << 10;
-/// The exit status of a `kos` that does not know a command.
-const USAGE_ERROR: i32 = 2;
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -169,9 +167,9 @@ impl Mirror {
         from: StreamPosition,
     ) -> Outcome<(MissingPaths, usize)> {
         let missing = self.remote_missing()?;
-        self.publish(mount, self.status(since.unwrap_or(snapshot), missing.as_ref()));
+        self.publish(mount, self.status(since.unwrap_or(snapshot), Some(&missing)));
         let since = since.map(|since| find_same(mount, since)).transpose()?;
-        let transfer = Transfer::plan(find_same(mount, snapshot)?, since, from, missing.as_ref())?;
+        let transfer = Transfer::plan(find_same(mount, snapshot)?, since, from, Some(&missing))?;
         let (stdin, mut stream) = io::pipe().map_err(cannot_connect)?;
         let child = self.remote("receive --snapshot").stdin(stdin).spawn().map_err(cannot_connect)?;
         let written = transfer.write(mount, &mut stream);
@@ -182,9 +180,9 @@ impl Mirror {
             return Err(Failure::new(format!("the other site has not confirmed the snapshot {snapshot}")));
         }
         self.prune(mount, snapshot)?;
-        let missing = if missing.is_some() { self.remote_missing()? } else { None };
-        self.publish(mount, self.status(snapshot, missing.as_ref()));
-        Ok((missing.unwrap_or_default(), skipped))
+        let missing = self.remote_missing()?;
+        self.publish(mount, self.status(snapshot, Some(&missing)));
+        Ok((missing, skipped))
     }
 
     /// Makes the other site undo a transfer whose snapshot has been deleted here. Returns the snapshot that it then has.
@@ -215,26 +213,19 @@ impl Mirror {
         }
     }
 
-    /// Asks what the copy lacks. Returns `None` if the other site runs release 0.3.0, which cannot skip files.
-    fn remote_missing(&self) -> Outcome<Option<MissingPaths>> {
-        let ((answer, stdout), (errors, stderr)) =
-            (io::pipe().map_err(cannot_connect)?, io::pipe().map_err(cannot_connect)?);
-        let child = self.remote("missing").stdin(Stdio::null()).stdout(stdout).stderr(stderr).spawn();
-        let mut child = child.map_err(cannot_connect)?;
-        let read = |pipe: io::PipeReader| {
-            let mut bytes = Vec::new();
-            pipe.take(missing::BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
-        };
-        let (answer, errors) = thread::scope(|scope| {
-            let errors = scope.spawn(|| read(errors));
-            (read(answer), errors.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-        });
-        if child.wait().map_err(cannot_connect)?.code() == Some(USAGE_ERROR) {
-            return Ok(None);
-        }
-        errors.and_then(|errors| io::stderr().write_all(&errors)).map_err(cannot_connect)?;
+    /// Asks what the copy lacks.
+    fn remote_missing(&self) -> Outcome<MissingPaths> {
+        MissingPaths::decode(&self.ask("missing", missing::BYTES_MAX as u64 + 1)?).map_err(cannot_connect)
+    }
+
+    /// Runs a command at the other site, and returns at most `bytes_max` bytes of its output.
+    fn ask(&self, verb: &str, bytes_max: u64) -> Outcome<Vec<u8>> {
+        let (reader, stdout) = io::pipe().map_err(cannot_connect)?;
+        let child = self.remote(verb).stdin(Stdio::null()).stdout(stdout).spawn().map_err(cannot_connect)?;
+        let mut answer = Vec::new();
+        let read = reader.take(bytes_max).read_to_end(&mut answer);
         await_success(child)?;
-        answer.and_then(|answer| MissingPaths::decode(&answer)).map(Some).map_err(cannot_connect)
+        read.map(|_| answer).map_err(cannot_connect)
     }
 
     fn remote(&self, verb: &str) -> Command {
@@ -246,14 +237,7 @@ impl Mirror {
     }
 
     fn remote_state(&self) -> Outcome<Option<TransferState>> {
-        let (reader, stdout) = io::pipe().map_err(cannot_connect)?;
-        let child =
-            self.remote("state").stdin(Stdio::null()).stdout(stdout).spawn().map_err(cannot_connect)?;
-        let mut answer = Vec::new();
-        let read = reader.take(STATE_BYTES_MAX).read_to_end(&mut answer);
-        await_success(child)?;
-        read.map_err(cannot_connect)?;
-        serde_json::from_slice(&answer).map_err(|error| {
+        serde_json::from_slice(&self.ask("state", STATE_BYTES_MAX)?).map_err(|error| {
             Failure::new(format!(
                 "cannot parse the other site's answer: {error}; its login scripts must print nothing"
             ))

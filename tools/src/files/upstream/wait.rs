@@ -109,7 +109,7 @@ impl LinkWatcher {
         let device = target.dir.metadata()?.dev();
         loop {
             let (summary, report) = (self.refresh()?, PassReport::load(&target.keys_dir, target.ino)?);
-            // A later request by somebody else covers this one. A fetcher of release 0.2.0 writes no report.
+            // A later request by somebody else covers this one.
             let is_flushed = summary.pending == 0
                 || [Some(request), requested_flush(&target.dir)?].contains(&report.flushed);
             match report.overwritten.iter().find(|(_, ino)| !outputs.contains(&Some((device, *ino)))) {

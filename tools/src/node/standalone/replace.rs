@@ -97,23 +97,13 @@ pub(crate) fn replace(node: &DataDir, without: SkipUnresponsive<'_>) -> Outcome<
     daemon::signal(supervisor, node, Signal::HUP)
         .map_err(|error| Failure::io("signal the supervisor of", &node.path, &error))?;
     let (old, log) = (run.pid, node.log_file());
-    let new = match await_new_daemon(node, &daemon, run).map_err(failed)? {
-        Replacement::Serving(pid) => pid,
-        Replacement::Cancelled => {
-            node.clear_upgrade_binary().map_err(failed)?;
-            return Err(Failure::new(format!(
-                "fabricd (pid {old}) was not replaced, because a cache invalidation is blocked in the \
-                 kernel; try again when the mount is less busy"
-            )));
-        }
-        Replacement::Failed => {
-            let (limit, tail) = (REPLACE_TIMEOUT.as_secs(), node.log_tail(log_end));
-            return Err(Failure::new(format!(
-                "fabricd (pid {old}) was not replaced by a working daemon within {limit} s; see kos \
-                 status; the log {} ends with:{tail}",
-                log.display()
-            )));
-        }
+    let Some(new) = await_new_daemon(node, &daemon, run).map_err(failed)? else {
+        let (limit, tail) = (REPLACE_TIMEOUT.as_secs(), node.log_tail(log_end));
+        return Err(Failure::new(format!(
+            "fabricd (pid {old}) was not replaced by a working daemon within {limit} s; see kos status; the log {} \
+             ends with:{tail}",
+            log.display()
+        )));
     };
     if !daemon::runs_executable(new, &program) {
         let tail = node.log_tail(log_end);
@@ -169,33 +159,17 @@ fn version_of(program: &Path) -> Outcome<String> {
     version.ok_or_else(|| Failure::new(format!("{} did not report its version", program.display())))
 }
 
-/// The result of asking the supervisor to replace the daemon.
-enum Replacement {
-    /// A new daemon with this PID serves the mount.
-    Serving(i32),
-    /// The old daemon could not exit safely, and still serves the mount.
-    Cancelled,
-    /// The wait timed out, or the supervisor exited.
-    Failed,
-}
-
-/// Waits until the new daemon's mount responds.
-fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io::Result<Replacement> {
+/// Waits until the new daemon's mount responds, and returns the daemon's PID. Returns `None` if the wait times out or
+/// the supervisor exits.
+fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io::Result<Option<i32>> {
     let start = Instant::now();
     let mut next_report = PROGRESS;
     let mut deadline = ProgressDeadline::new(REPLACE_TIMEOUT);
     while !deadline.has_expired(|| Some(DaemonProcess::find(node).ok()??.pid)) && daemon.is_running(node) {
-        let current = node.run_file()?;
-        if current
-            .as_ref()
-            .is_some_and(|run| run.pid == old.pid && run.cancelled_restarts > old.cancelled_restarts)
-        {
-            return Ok(Replacement::Cancelled);
-        }
-        if let Some(run) = current.filter(|run| run.pid != old.pid && daemon.wrote(run))
+        if let Some(run) = node.run_file()?.filter(|run| run.pid != old.pid && daemon.wrote(run))
             && responsive_mount(node, &run)?.is_some()
         {
-            return Ok(Replacement::Serving(run.pid));
+            return Ok(Some(run.pid));
         }
         // If the old daemon led a cluster without Raft, the upgrade replaces it with two processes: a storage
         // node (`fabricd --store`) and a client mount. Such an upgrade is complete once the node runs and the
@@ -204,7 +178,7 @@ fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io
             && matches!(joined.mount_responds(), Ok(Some(true)))
             && let Ok(Some(member)) = DaemonProcess::find_store(node)
         {
-            return Ok(Replacement::Serving(member.pid));
+            return Ok(Some(member.pid));
         }
         let waited = start.elapsed();
         if waited >= next_report {
@@ -213,7 +187,7 @@ fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io
         }
         std::thread::sleep(POLL);
     }
-    Ok(Replacement::Failed)
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -222,15 +196,7 @@ mod tests {
 
     #[test]
     fn only_a_supervised_daemon_that_serves_is_replaced() {
-        let run = |outlives| {
-            Some(RunFile {
-                pid: 7,
-                supervisor: Some(6),
-                outlives,
-                mount: "/kos".into(),
-                cancelled_restarts: 0,
-            })
-        };
+        let run = |outlives| Some(RunFile { pid: 7, supervisor: Some(6), outlives, mount: "/kos".into() });
         let line = |daemon: &DaemonProcess| supervised(daemon).map(drop).map_err(|failure| failure.message);
         let mut daemon = DaemonProcess { pid: 7, run: run(None), supervisor: Some(6) };
         assert_eq!(line(&daemon), Ok(()));

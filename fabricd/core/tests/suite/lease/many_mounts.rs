@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kos_core::lease::{
-    Epoch, GrantId, Lane, LeaseAction, LeaseEvent, LeaseLimits, LeaseSpec, LeaseTable, RequestId, ToClient,
-    ToLeader,
+    Epoch, GrantId, Lane, LeaseAction, LeaseEvent, LeaseLimits, LeaseTable, ToClient, ToLeader,
 };
 use kos_types::{Ino, SessionId};
 
@@ -49,6 +48,13 @@ struct Mount {
     arrival: u64,
 }
 
+/// What a mount sends to the leader.
+enum Request {
+    Message(ToLeader),
+    /// A request whose response carries a read lease on the inode, if the leader grants one.
+    Read(Ino),
+}
+
 struct Crowd {
     rng: Rng,
     bug: Option<Bug>,
@@ -58,8 +64,8 @@ struct Crowd {
     mounts: Vec<Mount>,
     /// The sessions stored in the simulated metadata.
     logged: BTreeSet<SessionId>,
-    /// The events in transit to the leader, ordered by arrival time.
-    events: BTreeMap<(u64, u64), LeaseEvent>,
+    /// The requests in transit to the leader, each with its mount, ordered by arrival time.
+    events: BTreeMap<(u64, u64), (u64, Request)>,
     sent: u64,
     /// The pending changes, each with its start time.
     changes: BTreeMap<Ino, u64>,
@@ -93,8 +99,8 @@ impl Crowd {
             }
             (0..MOUNTS).for_each(|nth| crowd.act(nth));
             while let Some(due) = crowd.events.first_entry().filter(|due| due.key().0 <= crowd.now) {
-                let event = due.remove();
-                crowd.step(event);
+                let (nth, request) = due.remove();
+                crowd.serve(nth, request);
             }
             crowd.change()?;
         }
@@ -111,11 +117,29 @@ impl Crowd {
     }
 
     fn send(&mut self, nth: u64, message: ToLeader) {
+        self.request(nth, Request::Message(message));
+    }
+
+    fn request(&mut self, nth: u64, request: Request) {
         let mount = &mut self.mounts[nth as usize];
         mount.arrival = mount.arrival.max(self.now + self.rng.within(1..3 * STEP));
         self.sent += 1;
-        let event = LeaseEvent::Message { session: SessionId(nth), epoch: EPOCH, message };
-        self.events.insert((mount.arrival, self.sent), event);
+        self.events.insert((mount.arrival, self.sent), (nth, request));
+    }
+
+    fn serve(&mut self, nth: u64, request: Request) {
+        let session = SessionId(nth);
+        match request {
+            Request::Message(message) => self.step(LeaseEvent::Message { session, epoch: EPOCH, message }),
+            Request::Read(ino) => {
+                let (leased, _) = self.table.grant_read_leases((session, EPOCH), vec![ino]);
+                let mount = &mut self.mounts[nth as usize];
+                if !mount.is_cut_off {
+                    self.refused += u64::from(leased.is_empty());
+                    mount.cached.extend(leased);
+                }
+            }
+        }
     }
 
     fn act(&mut self, nth: u64) {
@@ -135,13 +159,7 @@ impl Crowd {
         } else if self.rng.one_in(80) {
             let ino = Ino(100 + self.rng.within(0..INODES));
             if !mount.cached.contains(&ino) {
-                self.send(
-                    nth,
-                    ToLeader::Acquire {
-                        request: RequestId(self.sent),
-                        wants: vec![LeaseSpec::read_lease(ino)],
-                    },
-                );
+                self.request(nth, Request::Read(ino));
             }
         }
     }
@@ -168,8 +186,7 @@ impl Crowd {
         }
         match *message {
             ToClient::Renewed { sent, .. } => mount.valid_until = sent + LIMITS.ttl,
-            ToClient::Granted { ref grants, .. } => mount.cached.extend(grants.iter().map(|want| want.ino)),
-            ToClient::Refused { .. } => self.refused += 1,
+            ToClient::Granted { .. } | ToClient::Refused { .. } => unreachable!("no mount sends `Acquire`"),
             ToClient::SessionEnded => mount.is_cut_off = true,
             ToClient::Flush { id } => self.send(nth, ToLeader::Ack { recall: id, seq: 0 }),
             ToClient::Recall { id, ino, .. } => {

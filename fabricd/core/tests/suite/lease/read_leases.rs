@@ -1,23 +1,17 @@
 //! Tests of read leases, which the leader recalls before it changes an inode.
 
-use kos_core::lease::{
-    Epoch, GrantId, Lane, LeaseAction, LeaseEvent, LeaseLimits, LeaseSpec, LeaseTable, TREE, ToClient,
-    ToLeader,
-};
+use kos_core::lease::{Epoch, GrantId, Lane, LeaseEvent, LeaseLimits, LeaseTable, TREE, ToLeader};
 use kos_types::{Ino, SessionId};
 
-use super::leader_rules::{Leader, grants, recalls};
+use super::leader_rules::{Leader, recalls};
 
 const LIMITS: LeaseLimits = LeaseLimits::DEFAULT;
 const FILE: Ino = Ino(90);
 const OTHER: Ino = Ino(91);
 
-/// Requests a read lease and returns true if it is granted. Asserts that the response is immediate.
+/// Requests a read lease and returns true if it is granted.
 fn request_read_lease(leader: &mut Leader, session: u64, ino: Ino) -> bool {
-    let actions = leader.ask(session, &[LeaseSpec::read_lease(ino)]);
-    let is_refused = matches!(actions[..], [LeaseAction::Send { message: ToClient::Refused { .. }, .. }]);
-    assert_eq!(grants(&actions).len(), usize::from(!is_refused), "{actions:?}");
-    !is_refused
+    leader.table.grant_read_leases((SessionId(session), Epoch(1)), vec![ino]).0 == [ino]
 }
 
 fn release(leader: &mut Leader, session: u64, ino: Ino) {
