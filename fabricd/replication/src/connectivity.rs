@@ -1,13 +1,13 @@
 //! Handles partial network partitions. If the leader cannot reach some machine, it looks for a
 //! better-connected replica and transfers the leadership to it. That replica must reach all machines that the
-//! leader reaches, and at least one more.
+//! leader reaches, and at least one more. The leader also has the voters probe each other, for the health report.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use kos_core::cluster::LeaderEvent;
+use kos_core::cluster::{LeaderEvent, Reachability};
 use kos_types::{Error, NodeId, Result, lock};
 
 use crate::messages::{ReplicationMessage, ReplicationResponse};
@@ -19,13 +19,75 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_ALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum time between two searches for a better-connected leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two rounds in which the voters probe each other.
+const LINK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The payload of a probe. It exceeds a jumbo frame, because a faulty link may drop only large frames.
+const PROBE_PAYLOAD: &[u8] = &[0; 16 << 10];
+
+/// The leader's rounds of probes between the voters.
+#[derive(Default)]
+pub(crate) struct LinkProbes {
+    results: Reachability,
+    started: Option<Instant>,
+}
 
 impl ReplicaInner {
+    /// Has `voters` probe each other in the background, if a round is due.
+    pub(crate) fn probe_links(&self, voters: Vec<NodeId>) {
+        let mut links = lock(&self.links);
+        if links.started.is_some_and(|started| started.elapsed() < LINK_PROBE_INTERVAL) {
+            return;
+        }
+        links.started = Some(Instant::now());
+        drop(links);
+        let inner = self.queues.inner();
+        let round = move || {
+            let Some(inner) = inner.upgrade() else { return };
+            let reports = inner.collect_reports(&voters);
+            lock(&inner.links).results.record(&reports);
+        };
+        if let Err(e) = thread::Builder::new().name("links".into()).spawn(round) {
+            kos_types::log!("kos-replication: cannot start a thread to probe the links: {e}");
+        }
+    }
+
+    /// Returns the voters that each responding voter reaches. A round ends within `PROBE_ALL_TIMEOUT`.
+    fn collect_reports(&self, voters: &[NodeId]) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
+        let report = |node: NodeId| {
+            if node == self.node_id { Ok(self.probe_peers(voters)) } else { self.reached_by(node, voters) }
+        };
+        thread::scope(|scope| {
+            let asked: Vec<_> =
+                voters.iter().map(|&node| (node, scope.spawn(move || report(node)))).collect();
+            let reports =
+                asked.into_iter().filter_map(|(node, thread)| Some((node, thread.join().ok()?.ok()?)));
+            reports.map(|(node, reached)| (node, reached.into_iter().collect())).collect()
+        })
+    }
+
+    /// Asks the machine `node` which of the machines in `all` it reaches.
+    fn reached_by(&self, node: NodeId, all: &[NodeId]) -> Result<Vec<NodeId>> {
+        match self.call(node, ReplicationMessage::ProbePeers(all.to_vec()), &[], PROBE_ALL_TIMEOUT)?.0 {
+            ReplicationResponse::Reached(reachable) => Ok(reachable),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(crate) fn link_problem(&self) -> Option<String> {
+        lock(&self.links).results.problem()
+    }
+
+    pub(crate) fn forget_links(&self) {
+        *lock(&self.links) = LinkProbes::default();
+    }
+
     /// Probes `nodes` in parallel, and returns the reachable ones.
     pub(crate) fn probe_peers(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let answers = |node: NodeId| {
             node == self.node_id
-                || self.call(node, ReplicationMessage::ProbePeers(Vec::new()), &[], PROBE_TIMEOUT).is_ok()
+                || self
+                    .call(node, ReplicationMessage::ProbePeers(Vec::new()), PROBE_PAYLOAD, PROBE_TIMEOUT)
+                    .is_ok()
         };
         thread::scope(|scope| {
             let probes: Vec<_> =
@@ -103,18 +165,8 @@ impl ReplicaInner {
         all: &[NodeId],
         unreachable: &[NodeId],
     ) -> Option<NodeId> {
-        let reaches = |node: NodeId| match self.call(
-            node,
-            ReplicationMessage::ProbePeers(all.to_vec()),
-            &[],
-            PROBE_ALL_TIMEOUT,
-        ) {
-            Ok((ReplicationResponse::Reached(reachable), _)) => Ok(reachable),
-            Ok((other, _)) => Err(unexpected(&other)),
-            Err(e) => Err(e),
-        };
         let is_better = |node: &NodeId| {
-            let Ok(reachable) = reaches(*node) else { return false };
+            let Ok(reachable) = self.reached_by(*node, all) else { return false };
             let (found, missed): (Vec<_>, Vec<_>) =
                 all.iter().copied().partition(|node| reachable.contains(node));
             let is_found: Vec<_> = found.into_iter().filter(|node| unreachable.contains(node)).collect();

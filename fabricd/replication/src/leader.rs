@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use kos_core::cluster::{
     CONNECTIVITY_CHECK_AFTER, ClusterEntry, ClusterState, LeaderEffect, LeaderEvent, LeaderStateMachine,
-    PendingResponse, REPLACE_REPLICA_AFTER, ReplicaProgress, ReplicaTask, ReplicationChannel,
-    ReplicationRequest, roles,
+    OPTIONAL_FETCH_TIMEOUT, PendingResponse, REPLACE_REPLICA_AFTER, ReplicaProgress, ReplicaTask,
+    ReplicationChannel, ReplicationRequest, roles,
 };
 use kos_raft::{RaftEvent, now};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
 use rocksdb::WriteBatch;
 
-use crate::peer_queues::ReplicationJob;
+use crate::peer_queues::{APPEND_TIMEOUT, ReplicationJob};
 use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner, ReplicaRole, ReplicationState};
 use crate::replica_db::{self, ReplicaDb};
 
@@ -57,7 +57,7 @@ impl LeaderHandle {
     pub fn can_fail_over(&self) -> bool {
         self.cluster_state().is_some_and(|cluster_state| {
             cluster_state.can_fail_over() && cluster_state.copies == self.0.raft().voters()
-        })
+        }) && self.0.link_problem().is_none()
     }
 
     /// Says why the loss of one machine would cost more than the number of machines implies. With two machines,
@@ -67,12 +67,15 @@ impl LeaderHandle {
         if let Some(node) = lock(&self.0.state).leader_of(self.1).and_then(|leader| leader.stalled().next()) {
             return Some(stall_message(node));
         }
+        if let Some(problem) = self.0.link_problem() {
+            return Some(problem);
+        }
         let state = self.cluster_state()?;
         let wanted = roles::replicas(&state, &BTreeSet::new(), &self.0.shards_only);
         let is_ready = |node: &&NodeId| **node == self.0.node_id || self.0.queues.has_cluster_files(**node);
         let ready = state.in_sync.iter().filter(is_ready).count();
         let consequence = match wanted.len() {
-            2 if ready < 2 => "the loss of the leader would lose metadata",
+            2.. if ready < 2 => "the loss of the leader would lose metadata",
             3.. if !self.can_fail_over() || ready < 3 => {
                 "if the leader failed now, no other machine could replace it"
             }
@@ -264,8 +267,11 @@ impl ReplicaInner {
                 LeaderEffect::Send(node, request) => {
                     self.queues.send(node, ReplicationJob::Replicate { term, request })
                 }
-                LeaderEffect::Fetch(node, after) => {
-                    self.queues.send(node, ReplicationJob::Fetch { term, after })
+                LeaderEffect::Fetch { from, after, is_optional } => {
+                    let short =
+                        Duration::from_micros(FailureTimeout::current().scale(OPTIONAL_FETCH_TIMEOUT));
+                    let limit = if is_optional { short } else { APPEND_TIMEOUT };
+                    self.queues.send(from, ReplicationJob::Fetch { term, after, limit })
                 }
                 LeaderEffect::Respond(id) => {
                     if let Some(wait) = state.waiters.remove(&id) {
@@ -501,6 +507,7 @@ impl ReplicaInner {
         state.unsent.clear();
         if state.leader.take().is_some() {
             state.rebooted.clear();
+            self.forget_links();
             self.announce_role(ReplicaRole::Follower);
         }
     }
@@ -541,6 +548,33 @@ impl ReplicaInner {
         }
     }
 
+    /// Advances the leader's timers, if this machine leads.
+    pub(crate) fn tick(&self) {
+        let is_sole_voter = self.raft().is_sole_voter();
+        let mut state = lock(&self.state);
+        let Some(leader) = &mut state.leader else { return };
+        leader.set_sole_voter(is_sole_voter);
+        if is_sole_voter {
+            self.step_leader_locked(&mut state, LeaderEvent::QuorumAck(now()));
+        }
+        self.step_leader_locked(&mut state, LeaderEvent::Tick);
+    }
+
+    /// Transfers the leadership if no follower accepts changes, although their machines are `answering`.
+    fn check_isolation(&self, term: u64, answering: &BTreeSet<NodeId>) {
+        let mut state = lock(&self.state);
+        let leader = state.leader_of(term).filter(|leader| leader.lease_remaining(now()) > 0);
+        let Some(successor) = leader.and_then(|leader| leader.successor_if_isolated(now(), answering)) else {
+            return;
+        };
+        self.step_leader_locked(&mut state, LeaderEvent::BetterConnected(successor));
+        drop(state);
+        kos_types::log!(
+            "kos-replication: no follower accepts changes from this machine, so the leadership moves to {}",
+            successor.name()
+        );
+    }
+
     /// Logs the followers that have stalled although their machines are `answering`, and has them resynced.
     fn check_progress(&self, term: u64, answering: &BTreeSet<NodeId>) {
         let stalled = {
@@ -554,16 +588,16 @@ impl ReplicaInner {
     }
 
     /// Runs the leader's periodic maintenance:
-    /// - Looks for followers that make no progress.
+    /// - Looks for followers that make no progress, and for broken links.
     /// - Updates which machines hold replicas, and which machines are Raft voters.
     /// - Considers transferring the leadership to another machine.
     /// - Asks the machines which cluster version they support.
     pub(crate) fn maintain_membership(&self) {
         let Some(cluster_state) = self.cluster_state() else { return };
-        let (term, since) = {
+        let (term, since, stopping) = {
             let state = lock(&self.state);
             let Some(leader) = state.leader.as_ref().filter(|leader| leader.is_serving()) else { return };
-            (leader.term(), state.leader_since)
+            (leader.term(), state.leader_since, leader.stopping())
         };
         let (raft, now) = (self.raft(), now());
         let (last_contact, missed) =
@@ -579,10 +613,12 @@ impl ReplicaInner {
         };
         let answering: BTreeSet<NodeId> = all.iter().copied().filter(answers).collect();
         self.check_progress(term, &answering);
+        self.check_isolation(term, &answering);
         let current = raft.voters();
+        self.probe_links(current.intersection(&answering).copied().collect());
         let (replicas, voters) = (
             roles::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER), &self.shards_only),
-            roles::voters(&cluster_state, &current, &answering),
+            roles::voters(&cluster_state, &current, &answering, &stopping),
         );
         if now >= since + MIN_TENURE {
             if let Err(e) = self.search_better_leader(&all, &unreachable_for(missed)) {

@@ -30,6 +30,7 @@ pub(crate) enum ReplicationJob {
     Fetch {
         term: u64,
         after: LogPosition,
+        limit: Duration,
     },
     /// Start serving as the leader of `term`. Only queued for the local machine.
     StartTerm {
@@ -186,8 +187,8 @@ impl ReplicaInner {
                     LeaderEvent::Progress(node, queue, progress)
                 }));
             }
-            ReplicationJob::Fetch { term, after } => {
-                let fetch = || match self.call(node, ReplicationMessage::Fetch(after), &[], APPEND_TIMEOUT)? {
+            ReplicationJob::Fetch { term, after, limit } => {
+                let fetch = || match self.call(node, ReplicationMessage::Fetch(after), &[], limit)? {
                     (ReplicationResponse::Next(request, progress), data) => self
                         .execute_request(term, request, &data, node)
                         .map(|acted| acted.is_ok().then_some(progress)),

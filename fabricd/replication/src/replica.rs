@@ -128,6 +128,7 @@ pub(crate) struct ReplicaInner {
     /// True if the previous search for a better-connected leader found no candidate. The leader runs such
     /// searches while it cannot reach some machine.
     pub(crate) found_no_better: AtomicBool,
+    pub(crate) links: Mutex<crate::connectivity::LinkProbes>,
     /// The machines that should not lead, as the current or last leadership on this machine has reported them.
     pub(crate) handicaps: Mutex<BTreeMap<NodeId, Handicap>>,
     pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
@@ -208,6 +209,7 @@ impl Replica {
             queues: PeerQueues::new(inner.clone()),
             is_searching: AtomicBool::new(false),
             found_no_better: AtomicBool::new(false),
+            links: Mutex::default(),
             handicaps: Mutex::default(),
             versions: Mutex::default(),
             digest: Mutex::default(),
@@ -407,10 +409,7 @@ fn run(inner: &Weak<ReplicaInner>, events: &Receiver<RaftEvent>) {
         if ticked.elapsed() >= TICK {
             ticked = Instant::now();
             is_odd = !is_odd;
-            if inner.raft().is_sole_voter() {
-                inner.step_leader(LeaderEvent::QuorumAck(now()));
-            }
-            inner.step_leader(LeaderEvent::Tick);
+            inner.tick();
             if is_odd {
                 inner.maintain_membership();
             }

@@ -23,6 +23,7 @@ const FRAME_BYTES: usize = (4 << 20) + 8192;
 /// The encodings of three kinds of message. The kind is the third byte, after the cluster's ID and the sender.
 const REPLICATE: u8 = 1;
 const CREATE_CHECKPOINT: u8 = 3;
+const SMALL_FRAME_BYTES: usize = 4200;
 
 #[derive(Default)]
 struct Switch {
@@ -32,6 +33,8 @@ struct Switch {
     only_from: Mutex<Option<thread::ThreadId>>,
     /// The machines to which every change gets lost, although other messages arrive.
     losing_changes: Mutex<BTreeSet<NodeId>>,
+    /// The links that lose every message with a payload or a response of more than `SMALL_FRAME_BYTES`.
+    losing_large_frames: Mutex<BTreeSet<[NodeId; 2]>>,
     /// The machines that have started a resync.
     resynced: Mutex<BTreeSet<NodeId>>,
 }
@@ -56,7 +59,13 @@ impl ReplicationTransport for TestTransport {
             CREATE_CHECKPOINT => drop(lock(&self.switch.resynced).insert(self.own)),
             _ => {}
         }
-        if data.len() > FRAME_BYTES {
+        let link = [self.own.min(node), self.own.max(node)];
+        let bytes_max = if lock(&self.switch.losing_large_frames).contains(&link) {
+            SMALL_FRAME_BYTES
+        } else {
+            FRAME_BYTES
+        };
+        if data.len() > bytes_max {
             return Err(Error::new(Kind::TimedOut, "the frame is too large"));
         }
         let is_cut = |node: &NodeId| lock(&self.switch.cut_off).contains(node);
@@ -66,7 +75,8 @@ impl ReplicationTransport for TestTransport {
         let answer = peer
             .ok_or_else(|| Error::new(Kind::TimedOut, "it does not answer"))?
             .handle_message(message, data)?;
-        if is_cut(&self.own) || is_cut(&node) {
+        if is_cut(&self.own) || is_cut(&node) || bytes_max == SMALL_FRAME_BYTES && answer.1.len() > bytes_max
+        {
             return Err(Error::new(Kind::TimedOut, "its answer is lost"));
         }
         Ok(answer)
@@ -405,6 +415,37 @@ fn follower_without_progress_is_named_and_resynced() {
     assert!(
         !machines[first].leader_handle().redundancy_problem().unwrap_or_default().contains("no progress")
     );
+}
+
+#[test]
+fn leader_that_loses_large_frames_acknowledges_nothing_and_hands_over() {
+    let switch: Arc<Switch> = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let faulty = machines[first].node;
+    let links = machines.iter().map(|other| [faulty.min(other.node), faulty.max(other.node)]);
+    lock(&switch.losing_large_frames).extend(links);
+    assert!(machines[first].write_value(1000, &[7; 20_000]).is_err());
+    let second = write_key(&mut machines, Some(first), 1001);
+    assert_eq!(machines[second].replica().voters().len(), 3);
+    machines[first].stop();
+    write_key(&mut machines, Some(first), 1002);
+}
+
+#[test]
+fn followers_that_cannot_reach_each_other_are_named_until_the_link_is_repaired() {
+    let switch: Arc<Switch> = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let mut followers = [1, 2].map(|step| machines[(first + step) % 3].node);
+    followers.sort_unstable();
+    lock(&switch.losing_large_frames).insert(followers);
+    let handle = machines[first].leader_handle();
+    let expected = format!("{} and {} cannot exchange", followers[0].name(), followers[1].name());
+    wait("the report", || handle.redundancy_problem().is_some_and(|problem| problem.starts_with(&expected)));
+    assert!(!handle.can_fail_over());
+    lock(&switch.losing_large_frames).clear();
+    wait("the repair", || handle.can_fail_over());
 }
 
 #[test]

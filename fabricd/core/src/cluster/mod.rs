@@ -5,7 +5,7 @@
 //! them on disk. The Raft leader is also the filesystem's leader. It sends metadata changes directly to its
 //! followers, because with Raft every create would wait for disks. A change is acknowledged once all in-sync
 //! replicas have it in memory, and an `fsync` once they have it on disk. Any in-sync replica can therefore
-//! take over in a failover.
+//! take over in a failover. Unless the leader is the only voter, at least two replicas must be in sync.
 //!
 //! | Rule | Implemented in |
 //! |---|---|
@@ -14,6 +14,7 @@
 //! | Appends, resyncs and recovery after a reboot | [`ReplicaStateMachine`] |
 //! | Acknowledgements, takeover, leadership transfer and the in-sync set | [`LeaderStateMachine`] |
 //! | Preventing two leaders from serving at once | [`LeaderLease`] |
+//! | Finding voters that cannot reach each other | [`Reachability`] |
 //! | Raising the cluster version after an upgrade | [`ClusterState::due_version_raise`] |
 //!
 //! Times are microseconds on the local `CLOCK_BOOTTIME`, which keeps counting during suspend. The transport
@@ -23,6 +24,7 @@ mod entry;
 mod history;
 mod leader;
 mod lease;
+mod reachability;
 mod replica;
 pub mod roles;
 mod state;
@@ -31,6 +33,7 @@ pub use entry::ClusterEntry;
 pub use history::{LogPosition, TermHistory};
 pub use leader::{LeaderEffect, LeaderEvent, LeaderStateMachine, PendingResponse, ReplicationChannel};
 pub use lease::LeaderLease;
+pub use reachability::Reachability;
 pub use replica::{ReplicaProgress, ReplicaStateMachine, ReplicaTask, ReplicationRequest, StaleTerm};
 pub use state::{ClusterMachine, ClusterState, MachineDetails, MachineRole, VERSION};
 
@@ -52,8 +55,15 @@ pub const LEASE: u64 = 800 * MS;
 /// The leader assumes that its own machine was paused if its clock falls behind another machine's clock by
 /// more than this.
 pub const PAUSE_THRESHOLD: u64 = 100 * MS;
-/// A replica's response counts as overdue after this time.
+/// A replica's response counts as overdue after this time, unless the other replicas are slow too.
 const OVERDUE_AFTER: u64 = 250 * MS;
+/// A response is overdue only if it takes this many times as long as those of the replicas that would remain in sync.
+const SLOWER_FACTOR: u64 = 4;
+/// A leader steps down if none of its followers has accepted a change for this long, although they answer heartbeats.
+const ISOLATION_TIMEOUT: u64 = 5000 * MS;
+/// How long a new leader waits for changes that it can do without. It must be below `REPLICA_DELAY_MAX`, after which
+/// the leader would hand over to the machine whose changes do not arrive.
+pub const OPTIONAL_FETCH_TIMEOUT: u64 = 1500 * MS;
 /// A replica leaves the in-sync set once its responses have been overdue for this long in total. With this
 /// value, a dead machine delays clients by at most three seconds, and a slow machine by at most five.
 const REPLICA_DELAY_MAX: u64 = 2000 * MS;

@@ -85,7 +85,7 @@ pub fn replicas(
 }
 
 /// Returns the machines that should be Raft voters. `current` is the present set of voters. `answering` is
-/// the set of machines that respond, and must include the leader.
+/// the set of machines that respond, and must include the leader. `stopping` lists those that are shutting down.
 ///
 /// A machine is eligible to vote if it meets two conditions. First, it has a metadata replica, without which
 /// it could not lead. Second, it responds or is already a voter.
@@ -94,8 +94,8 @@ pub fn replicas(
 ///
 /// - If fewer than three machines are eligible, only the leader votes. Two machines cannot tell a dead peer
 ///   from a network partition.
-/// - If only one replica is in sync, only the leader votes. No other machine could take over anyway. As the
-///   sole voter, the leader keeps working if the other machines fail.
+/// - If only one replica is in sync, no voter is added. If a planned stop would then end the quorum, only the
+///   leader votes, so that it keeps working. No failure or slowness takes a vote away.
 /// - If half or more of the eligible machines do not respond, the voters stay unchanged. Without a majority,
 ///   Raft could neither commit nor undo a change of voters.
 #[must_use]
@@ -103,11 +103,15 @@ pub fn voters(
     cluster: &ClusterState,
     current: &BTreeSet<NodeId>,
     answering: &BTreeSet<NodeId>,
+    stopping: &BTreeSet<NodeId>,
 ) -> BTreeSet<NodeId> {
     let is_eligible = |node: &NodeId| current.contains(node) || answering.contains(node);
     let eligible: BTreeSet<NodeId> = cluster.copies.iter().copied().filter(is_eligible).collect();
+    let staying = current.intersection(answering).filter(|node| !stopping.contains(node)).count();
+    let is_stop_ending_quorum = !stopping.is_disjoint(answering) && 2 * staying <= current.len();
+    let is_alone = cluster.in_sync.len() < 2 && (current.len() == 1 || is_stop_ending_quorum);
     match cluster.leader {
-        Some((_, leader)) if eligible.len() < 3 || cluster.in_sync.len() < 2 => BTreeSet::from([leader]),
+        Some((_, leader)) if eligible.len() < 3 || is_alone => BTreeSet::from([leader]),
         _ if 2 * eligible.intersection(answering).count() > eligible.len() => eligible,
         _ => current.clone(),
     }

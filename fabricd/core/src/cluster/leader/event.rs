@@ -52,6 +52,10 @@ pub enum ReplicationChannel {
     Syncs,
 }
 
+impl ReplicationChannel {
+    pub(super) const ALL: [Self; 2] = [Self::Changes, Self::Syncs];
+}
+
 /// A response that the leader has computed but not yet sent to the client. The response may reflect metadata
 /// changes that are not replicated yet. The leader holds it back until those changes are replicated. Reads
 /// and syncs are held back in the same way as requests that change metadata.
@@ -83,7 +87,10 @@ pub enum LeaderEffect {
     ///    ([`crate::cluster::ReplicaStateMachine::catch_up_request`]).
     /// 2. Apply them locally.
     /// 3. Report the remote replica's progress with `LeaderEvent::Progress`.
-    Fetch(NodeId, LogPosition),
+    ///
+    /// `is_optional` means that another up-to-date replica has responded, so the leader can do without these changes.
+    /// The request must then fail after [`crate::cluster::OPTIONAL_FETCH_TIMEOUT`].
+    Fetch { from: NodeId, after: LogPosition, is_optional: bool },
     /// The pending response with this ID may now be sent.
     Respond(u64),
     /// Propose a change to the cluster state through Raft.

@@ -2,11 +2,12 @@
 //! must have a change before the leader responds to the client.
 
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 
 use kos_types::NodeId;
 
-use super::{LeaderEffect, LeaderStateMachine, ReplicaTracker};
-use crate::cluster::{ClusterEntry, ReplicaStateMachine};
+use super::{LeaderEffect, LeaderStateMachine, ReplicaTracker, ReplicationChannel};
+use crate::cluster::{ClusterEntry, OVERDUE_AFTER, ReplicaStateMachine, SLOWER_FACTOR};
 
 impl LeaderStateMachine {
     /// Returns the replicas that must have a change before the leader acknowledges it to a client:
@@ -24,6 +25,9 @@ impl LeaderStateMachine {
     /// change counts as replicated once all required replicas have it (see `awaited`). The slowest of those
     /// replicas therefore determines the result.
     pub(super) fn advance_replicated(&mut self, local: &ReplicaStateMachine) {
+        if self.in_sync.len() < self.in_sync_min {
+            return;
+        }
         let awaited = self.awaited();
         let reached = |node| self.peers.get(node).map_or([0, 0], |peer| peer.reached(local));
         let least = awaited.iter().map(reached).reduce(|a, b| [a[0].min(b[0]), a[1].min(b[1])]);
@@ -47,7 +51,14 @@ impl LeaderStateMachine {
         if self.proposed_in_sync.is_some() {
             return None;
         }
-        let belongs = |(node, peer): &(&NodeId, &ReplicaTracker)| self.should_be_in_sync(**node, peer, local);
+        let may_remove = self.has_enough_healthy(local);
+        let belongs = |(node, peer): &(&NodeId, &ReplicaTracker)| {
+            if self.in_sync.contains(node) {
+                !self.is_leaving(**node, peer, local) && (is_healthy(peer, local) || !may_remove)
+            } else {
+                self.may_join(peer, local)
+            }
+        };
         let next: BTreeSet<NodeId> = self.peers.iter().filter(belongs).map(|(&node, _)| node).collect();
         // Never propose an empty set of in-sync replicas, because at least one replica must hold every
         // acknowledged change.
@@ -58,26 +69,50 @@ impl LeaderStateMachine {
         Some(LeaderEffect::Propose(ClusterEntry::InSync { term: self.term, nodes: next }))
     }
 
-    fn should_be_in_sync(&self, node: NodeId, peer: &ReplicaTracker, local: &ReplicaStateMachine) -> bool {
-        let Some(progress) = peer.progress.filter(|progress| {
-            local.can_catch_up_from(progress.last) && !peer.is_slow() && !peer.stall.needs_resync
-        }) else {
-            return false;
+    /// Returns the age at which a request on `channel` is overdue. The measure is the slowest replica that the leader
+    /// cannot do without, so equally slow replicas all stay in sync.
+    pub(super) fn overdue_after(&self, now: u64, channel: ReplicationChannel) -> u64 {
+        let in_sync = self.in_sync.iter().filter_map(|node| self.peers.get(node));
+        let mut latencies: Vec<u64> = in_sync.map(|peer| peer.latency(now, channel)).collect();
+        latencies.sort_unstable();
+        let needed = latencies.get(self.in_sync_min - 1).copied().unwrap_or(u64::MAX);
+        self.failure_timeout.scale(OVERDUE_AFTER).max(needed.saturating_mul(SLOWER_FACTOR))
+    }
+
+    /// Returns whether enough replicas would remain in sync without the slow, silent and diverged ones. Otherwise
+    /// they all stay, because the fault may be the leader's, and each of them can still replace it.
+    pub(super) fn has_enough_healthy(&self, local: &ReplicaStateMachine) -> bool {
+        let counts = |(node, peer): &(&NodeId, &ReplicaTracker)| {
+            if self.in_sync.contains(node) { is_healthy(peer, local) } else { self.may_join(peer, local) }
         };
-        if !self.in_sync.contains(&node) {
-            // A replica may join the in-sync set only after it has caught up. It must have every acknowledged
-            // change. Changes that were acknowledged as durable must also be on its disk.
-            let [changes, synced] = self.acknowledged();
-            let reached = peer.reached(local);
-            return peer.is_joining && reached[0] >= changes && reached[1] >= synced;
-        }
-        let leaves = progress.is_stopping || !self.replicas.contains(&node);
-        // Keep the replica in the in-sync set, unless it is shutting down or is no longer assigned to its
-        // machine. In those cases, a follower leaves the set at once. The leader's own replica stays until
-        // the other in-sync replicas have all of its changes. Otherwise it would diverge from them, and would
-        // later need a full copy of the database.
+        self.peers.iter().filter(counts).count() >= self.in_sync_min
+    }
+
+    /// A replica may join the in-sync set once it has every acknowledged change. Changes that were acknowledged as
+    /// durable must also be on its disk.
+    fn may_join(&self, peer: &ReplicaTracker, local: &ReplicaStateMachine) -> bool {
+        let [changes, synced] = self.acknowledged();
+        let reached = peer.reached(local);
+        is_healthy(peer, local) && peer.is_joining && reached[0] >= changes && reached[1] >= synced
+    }
+
+    /// Returns whether an in-sync replica should leave because it is shutting down, or is no longer assigned to its
+    /// machine. A follower leaves at once. The leader's own replica stays until the other in-sync replicas have all of
+    /// its changes. Otherwise it would diverge from them, and would later need a full copy of the database.
+    fn is_leaving(&self, node: NodeId, peer: &ReplicaTracker, local: &ReplicaStateMachine) -> bool {
+        let wants_to =
+            peer.progress.is_some_and(|progress| progress.is_stopping) || !self.replicas.contains(&node);
         let end = Some(local.progress().last);
         let last = |node| self.peers.get(node).and_then(|peer| peer.progress).map(|progress| progress.last);
-        !leaves || node == self.local_node && self.in_sync.iter().any(|other| last(other) != end)
+        wants_to && (node != self.local_node || self.in_sync.iter().all(|other| last(other) == end))
     }
+}
+
+/// Returns whether a replica responds in time, and can follow the leader without a resync.
+fn is_healthy(peer: &ReplicaTracker, local: &ReplicaStateMachine) -> bool {
+    let can_follow = peer.progress.is_some_and(|progress| local.can_catch_up_from(progress.last));
+    can_follow
+        && !peer.is_slow()
+        && !peer.stall.needs_resync
+        && !(peer.is_resyncing && peer.is_busy(ReplicationChannel::Changes))
 }

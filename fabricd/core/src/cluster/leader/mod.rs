@@ -8,7 +8,8 @@
 //!
 //! Every replica in that set must have every acknowledged change, so that any of them can take over in a
 //! failover. The leader therefore waits for all of them. To stop waiting for a slow replica, it must first
-//! remove that replica from the set through Raft.
+//! remove that replica from the set through Raft. Nobody judges the leader's own link and disk, so the leader never
+//! removes its last follower by itself, unless it is the only voter.
 //!
 //! The submodules are:
 //!
@@ -53,6 +54,8 @@ pub struct LeaderStateMachine {
     /// The set of in-sync replicas that this leader has proposed through Raft, while the outcome is unknown.
     /// Raft may already have committed the proposal.
     proposed_in_sync: Option<BTreeSet<NodeId>>,
+    /// The number of in-sync replicas without which no change is acknowledged.
+    in_sync_min: usize,
     peers: BTreeMap<NodeId, ReplicaTracker>,
     /// The number of the newest change when this leader started serving. Earlier leaders may have
     /// acknowledged any change up to this number.
@@ -94,6 +97,7 @@ impl LeaderStateMachine {
             replicas: BTreeSet::new(),
             in_sync: BTreeSet::new(),
             proposed_in_sync: None,
+            in_sync_min: 2,
             peers: BTreeMap::new(),
             // `base` is the last change that earlier leaders may have acknowledged. It is unknown until this
             // leader has finished taking over, so start with the maximum. With a lower value, a replica could
@@ -113,6 +117,19 @@ impl LeaderStateMachine {
     pub const fn with_failure_timeout(mut self, timeout: FailureTimeout) -> Self {
         self.failure_timeout = timeout;
         self
+    }
+
+    /// Tells the leader whether it is the only Raft voter. Only then may it acknowledge a change that no other machine
+    /// has: the cluster has two machines, or an administrator has stopped or given up the others.
+    pub const fn set_sole_voter(&mut self, is_sole_voter: bool) {
+        self.in_sync_min = if is_sole_voter { 1 } else { 2 };
+    }
+
+    /// Returns the machines that were shutting down when they last responded.
+    #[must_use]
+    pub fn stopping(&self) -> BTreeSet<NodeId> {
+        let is_stopping = |peer: &ReplicaTracker| peer.progress.is_some_and(|progress| progress.is_stopping);
+        self.peers.iter().filter(|(_, peer)| is_stopping(peer)).map(|(node, _)| *node).collect()
     }
 
     /// Returns the term for which this leader was elected.
@@ -220,10 +237,11 @@ impl LeaderStateMachine {
     }
 
     fn tick(&mut self, now: u64, local: &ReplicaStateMachine) {
-        let passed = (now - self.last_tick).min(TICK_MAX);
+        let passed = self.failure_timeout.unscale((now - self.last_tick).min(TICK_MAX));
         self.last_tick = now;
+        let overdue_after = ReplicationChannel::ALL.map(|channel| self.overdue_after(now, channel));
         for (node, peer) in &mut self.peers {
-            peer.tick(now, passed, self.failure_timeout);
+            peer.tick(now, passed, overdue_after);
             peer.is_joining = self.replicas.contains(node)
                 && !self.in_sync.contains(node)
                 && peer.is_nearly_caught_up(local);
@@ -236,6 +254,7 @@ impl LeaderStateMachine {
         let (is_sync_awaited, acknowledged) =
             (!self.pending_responses[ReplicationChannel::Syncs as usize].is_empty(), self.acknowledged()[0]);
         let awaited = self.awaited();
+        let is_set_frozen = !self.has_enough_healthy(local);
         for (&node, peer) in &mut self.peers {
             // Decide whether to contact this replica:
             // - A replica whose progress is unknown is always contacted.
@@ -248,10 +267,12 @@ impl LeaderStateMachine {
                 Some(progress) => self.is_serving && (node != self.local_node || !progress.is_up_to_date),
             };
             if needs_request
-                && let Some(request) = peer.next_request(now, local, acknowledged, awaited.contains(&node))
+                && let Some(request) =
+                    peer.next_request(now, local, acknowledged, is_set_frozen || !awaited.contains(&node))
             {
                 peer.on_request(now, ReplicationChannel::Changes);
-                if matches!(request, ReplicationRequest::Resync(_)) {
+                peer.is_resyncing = matches!(request, ReplicationRequest::Resync(_));
+                if peer.is_resyncing {
                     peer.stall.on_resync_sent();
                 }
                 effects.push(LeaderEffect::Send(node, request));

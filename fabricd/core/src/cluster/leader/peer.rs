@@ -1,12 +1,10 @@
 //! The leader's view of one replica: its progress, its requests in flight, and how slow it is.
 
-use kos_types::FailureTimeout;
-
 use super::ReplicationChannel;
 use super::stalls::Stall;
 use crate::cluster::{
-    OVERDUE_AFTER, REPLICA_DELAY_MAX, REPLICA_PROBE_INTERVAL, REPLICA_SYNC_INTERVAL, ReplicaProgress,
-    ReplicaStateMachine, ReplicationRequest,
+    REPLICA_DELAY_MAX, REPLICA_PROBE_INTERVAL, REPLICA_SYNC_INTERVAL, ReplicaProgress, ReplicaStateMachine,
+    ReplicationRequest,
 };
 
 /// A replica may start to join the in-sync set once it is at most this many changes behind the leader. From
@@ -34,6 +32,8 @@ pub(super) struct ReplicaTracker {
     /// another machine is found to reach more of the cluster.
     pub(super) transfer_offers: u32,
     pub(super) stall: Stall,
+    /// True if the last request on the channel for changes was a resync.
+    pub(super) is_resyncing: bool,
 }
 
 /// The state of the requests on one channel to a replica.
@@ -45,6 +45,8 @@ struct ChannelState {
     /// allows a retry.
     is_busy: bool,
     has_failed: bool,
+    /// How long the last answered request took.
+    latency: u64,
 }
 
 impl ReplicaTracker {
@@ -61,7 +63,10 @@ impl ReplicaTracker {
             self.stall = Stall::default();
         }
         (self.progress, self.last_response) = (Some(progress), now);
-        self.channels[channel as usize] = ChannelState::default();
+        // A resync's duration says nothing about the next request.
+        let was_resync = self.is_resyncing && channel == ReplicationChannel::Changes;
+        let latency = if was_resync { 0 } else { self.pending_for(now, channel) };
+        self.channels[channel as usize] = ChannelState { latency, ..ChannelState::default() };
         if progress.synced >= progress.last.number {
             self.channels[ReplicationChannel::Syncs as usize].since = None;
         }
@@ -81,15 +86,20 @@ impl ReplicaTracker {
         self.channels[channel as usize].since.map_or(0, |since| now.saturating_sub(since))
     }
 
+    /// Returns how long a request on the channel currently takes.
+    pub(super) fn latency(&self, now: u64, channel: ReplicationChannel) -> u64 {
+        self.channels[channel as usize].latency.max(self.pending_for(now, channel))
+    }
+
     /// Handles a timer tick: updates the replica's accumulated delay, and allows failed requests to be
-    /// retried. `passed` is the time since the previous tick, in microseconds.
+    /// retried. `passed` is the time since the previous tick, in microseconds. `overdue_after` has a limit for each
+    /// channel.
     ///
     /// Slow and dead replicas are treated the same, because both delay clients.
-    pub(super) fn tick(&mut self, now: u64, passed: u64, failure_timeout: FailureTimeout) {
-        let (late, passed) = (failure_timeout.scale(OVERDUE_AFTER), failure_timeout.unscale(passed));
-        let is_late = [ReplicationChannel::Changes, ReplicationChannel::Syncs]
+    pub(super) fn tick(&mut self, now: u64, passed: u64, overdue_after: [u64; 2]) {
+        let is_late = ReplicationChannel::ALL
             .into_iter()
-            .any(|channel| self.pending_for(now, channel) > late);
+            .any(|channel| self.pending_for(now, channel) > overdue_after[channel as usize]);
         self.delay = if is_late {
             (self.delay + passed).min(REPLICA_DELAY_MAX)
         } else {
@@ -130,20 +140,19 @@ impl ReplicaTracker {
     /// Returns the next request for the replica, if one is due. The request appends changes, asks for the
     /// replica's progress, or replaces the whole database (a resync).
     ///
-    /// `is_awaited` is true if the leader waits for this replica before it responds to clients. In that case
-    /// no resync is returned. A replica that needs a resync must first leave the in-sync set.
+    /// A resync would hold up clients, so `may_resync` is false while the replica can still leave the in-sync set.
     pub(super) fn next_request(
         &self,
         now: u64,
         local: &ReplicaStateMachine,
         acknowledged: u64,
-        is_awaited: bool,
+        may_resync: bool,
     ) -> Option<ReplicationRequest> {
         if self.is_busy(ReplicationChannel::Changes) {
             return None;
         }
         if self.stall.needs_resync {
-            return (!is_awaited).then(|| ReplicationRequest::Resync(local.history().clone()));
+            return may_resync.then(|| ReplicationRequest::Resync(local.history().clone()));
         }
         let Some(progress) = self.progress else {
             return Some(local.catch_up_request(local.progress().last, acknowledged));
@@ -151,7 +160,7 @@ impl ReplicaTracker {
         let next = local.catch_up_request(progress.last, acknowledged);
         let has_work = match &next {
             ReplicationRequest::Append { after, last, .. } => after != last || !progress.is_up_to_date,
-            _ => !is_awaited,
+            _ => may_resync,
         };
         let needs_probe = self.pending_for(now, ReplicationChannel::Changes) > 0
             || now >= self.last_response + REPLICA_PROBE_INTERVAL;

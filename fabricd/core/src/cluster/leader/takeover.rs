@@ -1,13 +1,14 @@
 //! How a newly elected leader takes over, and how a leader transfers its leadership.
 
+use alloc::collections::BTreeSet;
 use core::cmp::Reverse;
 
 use kos_types::NodeId;
 
 use super::{LeaderEffect, LeaderStateMachine, ReplicationChannel};
 use crate::cluster::{
-    LEADER_TRANSFER_TIMEOUT, LOSSY_TAKEOVER_WAIT, REPLICA_DELAY_MAX, ReplicaProgress, ReplicaStateMachine,
-    TAKEOVER_WAIT,
+    ISOLATION_TIMEOUT, LEADER_TRANSFER_TIMEOUT, LOSSY_TAKEOVER_WAIT, REPLICA_DELAY_MAX, ReplicaProgress,
+    ReplicaStateMachine, TAKEOVER_WAIT,
 };
 
 impl LeaderStateMachine {
@@ -33,10 +34,15 @@ impl LeaderStateMachine {
         let (best, progress) = self.responding_replicas().max_by_key(|(_, progress)| progress.last)?;
         let after = local.progress().last;
         if progress.last > after {
+            // One replica can have been rolled back without knowing it, so the local one is no witness.
+            let is_witness = |(node, progress): (NodeId, ReplicaProgress)| {
+                ![best, self.local_node].contains(&node) && progress.is_up_to_date
+            };
+            let is_optional = self.responding_replicas().any(is_witness);
             let peer = self.peers.get_mut(&best)?;
             if !peer.is_busy(ReplicationChannel::Changes) {
                 peer.on_request(now, ReplicationChannel::Changes);
-                return Some(LeaderEffect::Fetch(best, after));
+                return Some(LeaderEffect::Fetch { from: best, after, is_optional });
             }
             // If fetching the missing changes takes too long, let another machine lead. The local disk may be
             // stalled, or the local replica may be far behind.
@@ -50,6 +56,22 @@ impl LeaderStateMachine {
         self.is_serving = true;
         self.base = after.number;
         Some(LeaderEffect::StartServing { terms: self.term - after.term, is_lossy: !is_up_to_date })
+    }
+
+    /// Returns the follower that should lead if this leader can replicate to none of its followers, although at least
+    /// two of them are `answering` heartbeats. The fault is then most likely in the leader's own link.
+    #[must_use]
+    pub fn successor_if_isolated(&self, now: u64, answering: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let timeout = self.failure_timeout.scale(ISOLATION_TIMEOUT);
+        let followers = || self.in_sync.intersection(answering).filter(|node| **node != self.local_node);
+        let is_silent = |node| {
+            let peer = self.peers.get(node);
+            peer.is_some_and(|peer| {
+                !peer.is_resyncing && peer.pending_for(now, ReplicationChannel::Changes) > timeout
+            })
+        };
+        let is_isolated = followers().count() >= 2 && followers().all(is_silent);
+        followers().next().copied().filter(|_| is_isolated)
     }
 
     /// Chooses the next leader and starts a leadership transfer. The candidates are the machines with an

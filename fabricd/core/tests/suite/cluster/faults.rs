@@ -70,7 +70,7 @@ impl ClusterSim {
         let any = self.rng.within(0..self.machines.len() as u64) as usize;
         let m = self.leader().filter(|_| self.rng.one_in(2)).unwrap_or(any);
         let soon = self.rng.within(10 * MS..4 * SECOND);
-        match self.rng.within(0..16) {
+        match self.rng.within(0..18) {
             0..3 => {
                 self.kill(m);
                 self.after(soon, SimEvent::Start(m));
@@ -106,7 +106,12 @@ impl ClusterSim {
                 self.after(2 * soon, SimEvent::RepairDisk(m));
             }
             14 => self.drop_one_in = if self.drop_one_in == u64::MAX { 20 } else { u64::MAX },
-            _ => self.shut_down(m),
+            15 => self.shut_down(m),
+            _ => {
+                self.machines[m].drops_large =
+                    [[true, false], [false, true], [true, true]][self.rng.within(0..3) as usize];
+                self.after(3 * soon, SimEvent::RepairLink(m));
+            }
         }
         let next = self.rng.within(50 * MS..self.fault_interval_max);
         self.after(next, SimEvent::Fault);
@@ -131,6 +136,7 @@ impl ClusterSim {
             (self.stats.faults > 0 && self.rng.one_in(3)).then(|| self.rng.within(0..count as u64) as usize);
         for m in 0..count {
             (self.machines[m].partition, self.machines[m].disk.condition) = (0, DiskCondition::Healthy);
+            self.machines[m].drops_large = [false; 2];
             self.resume(m);
             if down.is_some() {
                 self.cut_power(m);

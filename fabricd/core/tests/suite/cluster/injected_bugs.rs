@@ -31,6 +31,8 @@ pub(super) enum ReplicationBug {
     ClocksAreTrusted,
     /// A new leader hands out inode numbers that were already used by changes lost in the failover.
     ReusesIds,
+    /// The leader removes all of its followers from the in-sync set, as if it were the only voter.
+    ShrinksToOneCopy,
 }
 
 #[test]
@@ -45,6 +47,7 @@ fn injected_bugs_are_detected() {
         ReplicationBug::DeletesBeforeResync,
         ReplicationBug::UpToDateAfterBoot,
         ReplicationBug::ReusesIds,
+        ReplicationBug::ShrinksToOneCopy,
     ];
     for bug in bugs {
         // Look for a run that fails because of the bug. A replica that merely stays out of sync does not

@@ -81,6 +81,7 @@ impl ClusterSim {
         let bug = self.bug;
         let SimMachine { disk, process: Some(process), .. } = &mut self.machines[m] else { return };
         let Some(leader) = &mut process.leader else { return };
+        leader.set_sole_voter(self.raft.voters.len() == 1 || bug == Some(ReplicationBug::ShrinksToOneCopy));
         let end = process.replica.progress().last;
         match &mut event {
             LeaderEvent::ReplicaSets { in_sync, .. } if bug == Some(ReplicationBug::OutOfSyncLeader) => {
@@ -139,7 +140,7 @@ impl ClusterSim {
                     self.send(m, machine(to), Message::Replicate { id, term, request, changes });
                 }
             }
-            LeaderEffect::Fetch(from, after) => {
+            LeaderEffect::Fetch { from, after, .. } => {
                 let id = self.track_request(m, from, ReplicationChannel::Changes);
                 self.send(m, machine(from), Message::Fetch { id, after });
             }
@@ -150,6 +151,7 @@ impl ClusterSim {
                 let answer = ObservedResponse { term, asked, floor, shows, change, is_sync: op == Op::Sync };
                 let checked = self.oracle.check_response(self.now, &answer);
                 self.check(checked);
+                self.check(self.check_two_copies(m, shown, op == Op::Sync));
                 self.stats.responses += 1;
                 self.send(m, call.client, Message::Response { number: call.number });
             }
@@ -174,6 +176,22 @@ impl ClusterSim {
             LeaderEffect::ConfirmLeadership => self.send_heartbeats(m),
             LeaderEffect::TransferLeadership(to) => self.transfer_leadership(m, machine(to)),
         }
+    }
+
+    /// Checks that a second machine has the first `count` changes of the leader on machine `m`, unless that leader is
+    /// the only voter. A machine that has lost power since it confirmed a change is exempt.
+    fn check_two_copies(&self, m: usize, count: usize, is_sync: bool) -> Result<(), String> {
+        let own = &self.machines[m].disk.log;
+        let Some(last) = count.checked_sub(1).filter(|last| *last < own.len()) else { return Ok(()) };
+        let has_it = |other: &&SimMachine| {
+            let disk = &other.disk;
+            disk.boot != other.boot
+                || disk.log.get(last) == own.get(last) && (!is_sync || disk.synced >= count)
+        };
+        if self.raft.voters.len() == 1 || self.machines.iter().filter(has_it).count() >= 2 {
+            return Ok(());
+        }
+        Err(format!("change {count} is acknowledged, but only {} has it", node(m).name()))
     }
 
     /// Records an outgoing request to another machine, and schedules its timeout. Returns the request's ID.
@@ -236,13 +254,18 @@ impl ClusterSim {
             |node: &NodeId| process.acked.get(node).is_some_and(|&at| own <= at + CONNECTIVITY_CHECK_AFTER);
         let answering = (0..self.machines.len()).map(node).filter(answers).chain([node(m)]).collect();
         let replicas = roles::replicas(&disk.cluster_state, &unreachable, &[].into());
-        let voters = roles::voters(&disk.cluster_state, &self.raft.voters, &answering);
+        let voters = roles::voters(&disk.cluster_state, &self.raft.voters, &answering, &leader.stopping());
         let term = leader.term();
+        let successor =
+            leader.successor_if_isolated(own, &answering).filter(|_| leader.lease_remaining(own) > 0);
         if replicas != disk.cluster_state.copies {
             self.propose(m, Proposal::Entry(ClusterEntry::Copies { term, nodes: replicas }));
         }
         if voters != self.raft.voters && !self.raft.changes_voters() {
             self.propose(m, Proposal::Voters(voters));
+        }
+        if let Some(successor) = successor {
+            self.step_leader(m, LeaderEvent::BetterConnected(successor));
         }
     }
 }

@@ -124,6 +124,8 @@ pub(super) struct SimMachine {
     pub(super) is_paused: bool,
     pub(super) backlog: Vec<SimEvent>,
     pub(super) partition: u64,
+    /// Whether the machine loses the large messages that it sends, and those that it should receive.
+    pub(super) drops_large: [bool; 2],
 }
 
 pub(super) const fn node(m: usize) -> NodeId {
@@ -157,6 +159,7 @@ impl SimMachine {
             is_paused: false,
             backlog: Vec::new(),
             partition: 0,
+            drops_large: [false; 2],
         }
     }
 

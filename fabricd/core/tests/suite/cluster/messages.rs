@@ -46,6 +46,13 @@ pub(super) enum Message {
     },
 }
 
+impl Message {
+    /// A message that carries changes needs large frames.
+    pub(super) const fn is_large(&self) -> bool {
+        matches!(self, Self::Replicate { changes, .. } | Self::Fetched { changes, .. } if !changes.is_empty())
+    }
+}
+
 impl ClusterSim {
     pub(super) fn receive(&mut self, from: usize, to: usize, message: Message) {
         match message {

@@ -162,11 +162,11 @@ fn sync_right_after_change_waits_for_all_replicas() {
     assert!(world.machines[1].disk.log.len() > len);
 }
 
-/// The leader proposes to drop both followers from the in-sync set, and crashes before Raft commits the
-/// proposal.
+/// The leader of two machines proposes to drop its follower from the in-sync set, and crashes before Raft commits the
+/// proposal. The cluster is then recovered from the follower, which is still listed as in sync.
 fn crash_during_in_sync_change(bug: Option<ReplicationBug>) -> Result<(), String> {
-    let mut world = stable_cluster(3, bug);
-    (1..3).for_each(|m| world.machines[m].disk.condition = DiskCondition::Stalled);
+    let mut world = stable_cluster(2, bug);
+    world.machines[1].disk.condition = DiskCondition::Stalled;
     world.start_request(1, 0, Op::Change);
     while world.raft.proposed.is_empty() {
         world.run_until(world.now + 100)?;
@@ -174,16 +174,11 @@ fn crash_during_in_sync_change(bug: Option<ReplicationBug>) -> Result<(), String
     world.raft.due = u64::MAX;
     world.run_until(world.now + 100 * MS)?;
     world.kill(0);
-    (world.raft.due, world.raft.proposed) = (0, Vec::new());
-    for m in 1..3 {
-        // Restart the follower, so that its stalled writes are lost.
-        world.kill(m);
-        world.machines[m].disk.condition = DiskCondition::Healthy;
-        world.start(m);
-    }
-    world.run_request(2, 1, Op::Read)?;
-    world.start(0);
-    check_convergence(&mut world)
+    // The recovery restarts the follower, so that its stalled writes are lost.
+    world.machines[1].disk.condition = DiskCondition::Healthy;
+    recover_alone(&mut world, 1);
+    assert!(world.run_request(2, 1, Op::Read)?);
+    Ok(())
 }
 
 #[test]
@@ -251,5 +246,65 @@ fn replica_unreachable_for_a_minute_is_replaced() {
         assert!(world.raft.log.len() < 12, "it is decided once: {:?}", world.raft.log);
         world.kill(0);
         assert_eq!(world.run_request(1, 2, Op::Change), Ok(true));
+    }
+}
+
+/// The leader's link drops large frames while a client syncs a change, and the leader then dies for good.
+fn lose_large_frames_then_die(bug: Option<ReplicationBug>, directions: [bool; 2]) -> Result<(), String> {
+    let mut world = stable_cluster(3, bug);
+    world.machines[0].drops_large = directions;
+    for op in [Op::Change, Op::Sync] {
+        world.start_request(1, 0, op);
+        world.run_until(world.now + 10 * SECOND)?;
+        assert!(world.clients[1].pending.is_none(), "the healthy machines take over");
+    }
+    world.cut_power(0);
+    assert!(world.run_request(2, 1, Op::Read)?, "a failover is still possible");
+    Ok(())
+}
+
+#[test]
+fn leader_that_loses_large_frames_hands_over_and_keeps_no_only_copy() {
+    for directions in [[true, true], [true, false]] {
+        assert_eq!(lose_large_frames_then_die(None, directions), Ok(()));
+        let found = lose_large_frames_then_die(Some(ReplicationBug::ShrinksToOneCopy), directions);
+        assert!(found.is_err_and(|violation| violation.contains("only node-1 has it")));
+    }
+}
+
+#[test]
+fn slow_disks_on_most_machines_change_no_role() {
+    for slow in [0..3, 1..3] {
+        let mut world = stable_cluster(3, None);
+        slow.for_each(|m| world.machines[m].disk.condition = DiskCondition::Slow);
+        let entries = world.raft.log.len();
+        world.start_clients(20 * MS);
+        world.run_until(world.now + 7 * SECOND).expect("nothing is lost");
+        assert_eq!(world.raft.log.len(), entries, "{:?}", world.raft.log);
+    }
+}
+
+#[test]
+fn dead_follower_is_removed_although_the_other_is_slow() {
+    let mut world = stable_cluster(3, None);
+    world.machines[1].disk.condition = DiskCondition::Slow;
+    world.kill(2);
+    for op in [Op::Change, Op::Sync, Op::Change, Op::Sync] {
+        assert_eq!(world.run_request(1, 0, op), Ok(true));
+    }
+    assert_eq!(world.machines[0].disk.cluster_state.in_sync, BTreeSet::from([node(0), node(1)]));
+}
+
+#[test]
+fn last_machine_keeps_working_after_the_others_stop_in_turn() {
+    for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
+        let mut world = stable_cluster(3, None);
+        for m in [order[0], order[1]] {
+            world.machines[m].process.as_mut().expect("it runs").replica.begin_shutdown();
+            world.run_until(world.now + 3 * SECOND).expect("nothing is lost");
+            world.kill(m);
+            world.run_until(world.now + 3 * SECOND).expect("nothing is lost");
+        }
+        assert_eq!(world.run_request(1, order[2], Op::Change), Ok(true), "{order:?}");
     }
 }

@@ -92,7 +92,7 @@ fn recovered_cluster_has_higher_terms() {
     let state = cluster(&[None; 3]);
     let alone = state.successor_cluster(2, NodeId(3));
     assert_eq!(
-        (alone.id, alone.in_sync.clone(), roles::voters(&alone, &nodes(&[3]), &nodes(&[3]))),
+        (alone.id, alone.in_sync.clone(), roles::voters(&alone, &nodes(&[3]), &nodes(&[3]), &nodes(&[]))),
         (2, nodes(&[3]), nodes(&[3]))
     );
     assert!(alone.term(1) > state.term(3));
@@ -173,10 +173,10 @@ fn replicas_are_spread_across_racks() {
 fn one_of_two_machines_votes_and_three_of_three() {
     let mut state = cluster(&[None; 2]);
     converge_placement(&mut state, &[]);
-    assert_eq!(roles::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1]));
+    assert_eq!(roles::voters(&state, &nodes(&[1]), &state.copies, &nodes(&[])), nodes(&[1]));
     let mut state = cluster(&[None; 3]);
     converge_placement(&mut state, &[]);
-    assert_eq!(roles::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1, 2, 3]));
+    assert_eq!(roles::voters(&state, &nodes(&[1]), &state.copies, &nodes(&[])), nodes(&[1, 2, 3]));
 }
 
 /// Sample Raft entries and a sample cluster state, as encoded at cluster version 1. Later binaries must read
@@ -210,8 +210,9 @@ fn newer_encoding_is_rejected_with_upgrade_hint() {
 fn only_answering_machines_become_voters() {
     let mut state = cluster(&[None; 5]);
     (state.copies, state.in_sync) = (nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2]));
-    let voters =
-        |state: &ClusterState, current, answering| roles::voters(state, &nodes(current), &nodes(answering));
+    let voters = |state: &ClusterState, current, answering| {
+        roles::voters(state, &nodes(current), &nodes(answering), &nodes(&[]))
+    };
     assert_eq!(voters(&state, &[1], &[1, 2]), nodes(&[1]));
     assert_eq!(voters(&state, &[1], &[1, 2, 4]), nodes(&[1, 2, 4]));
     assert_eq!(voters(&state, &[1, 2, 4], &[1, 2]), nodes(&[1, 2, 4]), "an unreachable voter keeps its vote");
@@ -221,6 +222,19 @@ fn only_answering_machines_become_voters() {
         nodes(&[1, 2, 3, 4, 5]),
         "1, 4, 5 lack a quorum"
     );
+}
+
+#[test]
+fn only_a_planned_stop_that_ends_the_quorum_takes_votes_away() {
+    let mut state = cluster(&[None; 3]);
+    let all = nodes(&[1, 2, 3]);
+    state.copies = all.clone();
+    state.in_sync = nodes(&[1]);
+    let voters = |answering, stopping| roles::voters(&state, &all, &nodes(answering), &nodes(stopping));
+    assert_eq!(voters(&[1, 2], &[]), all);
+    assert_eq!(voters(&[1], &[2]), all, "the stop was long ago");
+    assert_eq!(voters(&[1, 2, 3], &[2]), all, "the third machine can catch up");
+    assert_eq!(voters(&[1, 2], &[2]), nodes(&[1]));
 }
 
 fn handicaps(expiries: &[(u16, Option<i64>)], full: &[NodeId]) -> BTreeMap<NodeId, roles::Handicap> {

@@ -85,6 +85,7 @@ pub(super) enum SimEvent {
     Resume(usize),
     Exit(usize, u64),
     RepairDisk(usize),
+    RepairLink(usize),
     HealPartition,
 }
 
@@ -269,7 +270,11 @@ impl ClusterSim {
     pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
         let partition = |at: usize| self.machines.get(at).map(|machine| machine.partition);
         let is_cut = partition(from).zip(partition(to)).is_some_and(|(one, other)| one != other);
-        if is_cut || self.drop_one_in < u64::MAX && self.rng.one_in(self.drop_one_in) {
+        let drops = |at: usize, direction: usize| {
+            self.machines.get(at).is_some_and(|machine| machine.drops_large[direction])
+        };
+        let is_too_large = message.is_large() && (drops(from, 0) || drops(to, 1));
+        if is_cut || is_too_large || self.drop_one_in < u64::MAX && self.rng.one_in(self.drop_one_in) {
             return;
         }
         let delay = if self.rng.one_in(self.delay_one_in) { 1..300 * MS } else { 50..500 };
@@ -350,6 +355,7 @@ impl ClusterSim {
             }
             SimEvent::Exit(..) => {}
             SimEvent::RepairDisk(m) => self.machines[m].disk.condition = DiskCondition::Healthy,
+            SimEvent::RepairLink(m) => self.machines[m].drops_large = [false; 2],
             SimEvent::HealPartition => self.machines.iter_mut().for_each(|machine| machine.partition = 0),
         }
     }
