@@ -15,6 +15,7 @@
 //! - `shard_dir` opens and locks the directory.
 //! - `segment_log` manages its segments.
 //! - `group_sync` batches its syncs.
+//! - `write_behind` keeps its unwritten data within what the disk writes in a second.
 //! - `disk_queue` runs its I/O with timeouts.
 //! - `probe` decides whether its disk has failed.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
@@ -34,6 +35,7 @@ mod spare_ranges;
 mod store;
 #[cfg(test)]
 mod tests;
+mod write_behind;
 
 use kos_types::lock;
 

@@ -26,7 +26,7 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for appending or freeing a shard. Both operations can block while the kernel writes back dirty
 /// pages. The value is below Linux's own 30 s timeout for disk commands.
 pub const DISK_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a sync. A few hundred megabytes may be dirty, which takes a slow disk about ten seconds.
+/// Timeout for a sync. It allows for a disk that other programs keep busy.
 pub const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for listing a shard directory at startup. It allows for a sleeping disk and a large directory.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);

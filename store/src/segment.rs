@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
@@ -45,6 +46,18 @@ pub(crate) fn write(file: &File, parts: &[&[u8]], mut at: u64) -> io::Result<()>
         IoSlice::advance_slices(&mut left, written);
     }
     Ok(())
+}
+
+/// Writes a range from the page cache to the disk, and waits for that. The range is not durable afterwards, because
+/// neither the file's metadata nor the disk's cache is flushed.
+#[expect(unsafe_code, reason = "sync_file_range(2) has no safe wrapper")]
+pub(crate) fn write_out(file: &File, at: u64, len: u64) -> io::Result<()> {
+    let flags =
+        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
+    let result =
+        unsafe { libc::sync_file_range(file.as_raw_fd(), at.cast_signed(), len.cast_signed(), flags) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Reads from the page cache without blocking, and returns the number of bytes read. Returns `None` if

@@ -17,6 +17,7 @@ use rustix::io::Errno;
 use crate::fd_cache::FdCache;
 use crate::group_sync::ShardDirSync;
 use crate::spare_ranges::SpareRanges;
+use crate::write_behind::WriteBehind;
 use crate::{Location, fault, lock, segment};
 
 /// The space usage of one segment file.
@@ -98,6 +99,7 @@ pub(crate) struct SegmentLog {
     pub(crate) device: u64,
     segment_bytes: u64,
     flush: ShardDirSync,
+    pub(crate) write_behind: Arc<WriteBehind>,
     fds: FdCache,
     state: Mutex<SegmentTable>,
     /// Lets only one thread at a time create a new segment. Creating a segment needs disk I/O, during which
@@ -155,6 +157,7 @@ impl SegmentLog {
         let device =
             dir_file.metadata().map_err(|e| Error::io(&format!("open {}", dir.display()), &e))?.dev();
         let log = Self {
+            write_behind: WriteBehind::new(dir.clone()),
             dir,
             device,
             segment_bytes,
@@ -205,7 +208,7 @@ impl SegmentLog {
         }
         self.flush.check()?;
         if self.flush.has_too_many_dirty() {
-            self.flush.sync()?;
+            self.sync_to(self.ticket())?;
         }
         let spare = lock(&self.state).spares.take(len);
         if let Some(location) = spare {
@@ -254,7 +257,7 @@ impl SegmentLog {
 
     /// Makes all appends durable up to the sequence number `ticket`, which comes from [`Self::ticket`].
     pub(crate) fn sync_to(&self, ticket: u64) -> Result<()> {
-        self.flush.sync_to(ticket)
+        self.flush.sync_to(ticket).inspect(|()| self.write_behind.remove_synced(ticket))
     }
 
     /// Fails if an earlier sync of this directory has failed.

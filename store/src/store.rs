@@ -291,6 +291,7 @@ impl Store {
         let shard_dir = self.shard_dir(shard_dir)?;
         let log = shard_dir.usable_log()?;
         let Some(queues) = &shard_dir.queues else { return self.append_in_memory(log, parts) };
+        log.write_behind.wait_for_room();
         let len = parts.iter().map(|part| part.len()).sum();
         let (log, mut bytes) = (Arc::clone(log), self.buffers.take_empty(len));
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
@@ -302,9 +303,8 @@ impl Store {
             |(appended, log, _)| drop(appended.map(|location| log.free(location))),
         );
         let (appended, log, bytes) = pending?.wait_for(DISK_WRITE_TIMEOUT)?;
-        drop(log);
         self.buffers.recycle(bytes);
-        appended
+        appended.inspect(|&location| log.write_behind.add(log.ticket(), location))
     }
 
     fn append_in_memory(&self, log: &SegmentLog, parts: &[&[u8]]) -> Result<Location> {

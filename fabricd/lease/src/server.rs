@@ -264,6 +264,15 @@ impl LeaseServer {
         lock(&self.shared.state).table.postpone_expiry(self.shared.now(), session, epoch);
     }
 
+    /// Runs a step of a mount's flush. The mount's recalls do not expire during the step, and their timers restart
+    /// afterwards. See [`LeaseTable::begin_flush_step`].
+    pub fn run_flush_step<T>(&self, session: SessionId, step: impl FnOnce() -> T) -> T {
+        lock(&self.shared.state).table.begin_flush_step(session);
+        let result = step();
+        lock(&self.shared.state).table.end_flush_step(self.shared.now(), session);
+        result
+    }
+
     /// Makes all mounts commit their buffered writes. After a failover, this includes mounts that have not
     /// yet told the new leader which leases they hold.
     ///
@@ -532,6 +541,32 @@ mod tests {
         }
         let actions = table.step(lifetime + limits.recall, LeaseEvent::Tick);
         assert!(actions.contains(&LeaseAction::Fence { session, epoch }));
+    }
+
+    /// Returns the second in which the leader fences a mount that renews its session but never answers a flush request.
+    /// Each of `steps` holds the seconds in which a step of a flush begins and ends.
+    fn fenced_after(steps: &[(u64, u64)]) -> Option<u64> {
+        let (session, epoch) = (SessionId(1), Epoch(1));
+        let mut table = LeaseTable::new(0, 2, LeaseLimits::DEFAULT, []);
+        let flush_all = LeaseEvent::RecallAll { retire: false };
+        for event in [LeaseEvent::Opened { session, epoch }, LeaseEvent::SupportsFlush(session), flush_all] {
+            drop(table.step(0, event));
+        }
+        (0..200).find(|&second| {
+            let now = second * 1_000_000;
+            steps.iter().filter(|step| step.0 == second).for_each(|_| table.begin_flush_step(session));
+            steps.iter().filter(|step| step.1 == second).for_each(|_| table.end_flush_step(now, session));
+            let renewal = LeaseEvent::Message { session, epoch, message: ToLeader::Renew { sent: now } };
+            table.step(now, renewal).contains(&LeaseAction::Fence { session, epoch })
+        })
+    }
+
+    #[test]
+    fn recall_expires_only_when_the_flush_makes_no_progress() {
+        assert_eq!(fenced_after(&[]), Some(10));
+        assert_eq!(fenced_after(&[(9, 9), (18, 18)]), Some(28));
+        assert_eq!(fenced_after(&[(5, 40), (6, 7)]), Some(50));
+        assert_eq!(fenced_after(&[(5, 115), (116, 199)]), Some(120), "other mounts must not wait forever");
     }
 
     /// A session store whose `fence` method drops the server on the server's own thread. It then notifies the

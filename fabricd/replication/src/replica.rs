@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use kos_core::cluster::roles::Handicap;
 use kos_core::cluster::{
-    ClusterEntry, ClusterState, HEARTBEAT, LeaderEvent, LeaderStateMachine, ReplicaStateMachine, TermHistory,
+    ClusterEntry, ClusterState, HEARTBEAT, LeaderStateMachine, ReplicaStateMachine, TermHistory,
 };
-use kos_raft::{Raft, RaftEvent, now};
+use kos_raft::{Raft, RaftEvent};
 use kos_types::state_files::CLUSTER_FILES;
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rocksdb::Options;

@@ -131,7 +131,7 @@ impl ClientSession for Session {
 
     fn confirm_stripe(&self, stripe: StripeId, len: u64) -> Result<()> {
         self.refuse_guest()?;
-        self.sessions.node.confirm_stripe(stripe, len)
+        self.flush_step(|| self.sessions.node.confirm_stripe(stripe, len))
     }
 
     fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations> {
@@ -171,9 +171,12 @@ impl ClientSession for Session {
             return Err(Error::new(Kind::Invalid, "these changes cannot be applied as one batch"));
         }
         let number = |(seq, op)| Ok((Origin { seq, answered, ..self.origin }, self.authorize(op)?));
-        let ops = ops.into_iter().map(number).collect::<Result<_>>()?;
+        let ops: Vec<_> = ops.into_iter().map(number).collect::<Result<_>>()?;
         match sealed {
             Some(files) => self.sessions.seal_all(&files, || self.sessions.node.propose_each(ops)),
+            None if ops.iter().any(|(_, op)| adds_stripes(op)) => {
+                Ok(self.flush_step(|| self.propose_batch(ops)))
+            }
             None => Ok(self.propose_batch(ops)),
         }
     }
@@ -192,11 +195,22 @@ impl ClientSession for Session {
     }
 
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {
-        self.propose_as(Origin { seq, answered, ..self.origin }, self.authorize(op)?)
+        let is_flush = adds_stripes(&op);
+        let propose = || self.propose_as(Origin { seq, answered, ..self.origin }, self.authorize(op)?);
+        if is_flush { self.flush_step(propose) } else { propose() }
     }
 }
 
+const fn adds_stripes(op: &Op) -> bool {
+    matches!(op, Op::Commit { stripes, .. } if !stripes.is_empty())
+}
+
 impl Session {
+    /// Runs a step of this mount's flush, for which a recall may be waiting.
+    pub(super) fn flush_step<T>(&self, step: impl FnOnce() -> T) -> T {
+        self.sessions.leases.run_flush_step(self.origin.session, step)
+    }
+
     fn count_request(&self) {
         self.sessions.node.counters().mount_requests.fetch_add(1, Ordering::Relaxed);
     }

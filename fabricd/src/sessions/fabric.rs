@@ -252,7 +252,9 @@ impl fabric::Stripes for Session {
     }
 
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
-        self.write_stripe_checked(policy, || self.sessions.node.write_stripe(policy, data))
+        self.write_stripe_checked(policy, || {
+            self.flush_step(|| self.sessions.node.write_stripe(policy, data))
+        })
     }
 
     fn drop_stripe(&self, stripe: StripeId) {

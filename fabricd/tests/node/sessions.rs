@@ -419,7 +419,7 @@ fn lost_or_closed_session_receives_no_requests() {
             .and_then(|()| client.lease_session())
             .expect("the next");
     });
-    client.reclaim_locks(&|lost| panic!("it had no lock: {lost:?}")).expect("an answer");
+    client.reclaim_locks(&|_, _| None, &|lost| panic!("it had no lock: {lost:?}")).expect("an answer");
     client.propose(mkdir("a")).expect("made in the next session");
     assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockOutcome::Granted));
     client.leave().expect("leaves");
@@ -580,7 +580,7 @@ fn lock_that_cannot_be_restored_is_reported_as_lost() {
     assert_eq!(client.suspend_session(), Some(claim.session));
     let is_reported = AtomicBool::new(false);
     client
-        .reclaim_locks(&|lost| is_reported.store(lost.len() == LOCKS, Ordering::SeqCst))
+        .reclaim_locks(&|_, _| None, &|lost| is_reported.store(lost.len() == LOCKS, Ordering::SeqCst))
         .expect("an answer");
     assert!(is_reported.into_inner());
     Server::stop(server).expect("stop");

@@ -36,7 +36,7 @@ impl Deadline {
         Self { started: Instant::now(), timeout }
     }
 
-    fn remaining(self) -> Duration {
+    pub(super) fn remaining(self) -> Duration {
         self.timeout.saturating_sub(self.started.elapsed())
     }
 

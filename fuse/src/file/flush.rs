@@ -1,6 +1,8 @@
 //! Flushes write buffers: packs the data of many files into few stripes, writes the stripes, and then commits
 //! each file.
 
+use std::time::Duration;
+
 use kos_types::limits::{GROUP_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::sizing::Sizing;
 use kos_types::{Attr, Class, Error, Fabric, Ino, Kind, Op, Pin, Policy, Reply, Result, StripeId};
@@ -10,15 +12,37 @@ use super::dirty::DirtyRanges;
 use super::open_file::{FlushData, OpenFile};
 use super::pack::{HOLE_BYTES, PackedStripe, pack};
 use super::read_ahead::ReadAhead;
+use super::write_window::WriteWindow;
 
 /// The maximum number of bytes that a flush stores inline in the metadata, for the durability classes
 /// `memory` and `scratch`. For more data than this, writing a stripe is faster, because stripes of these
 /// classes need no disk sync.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
+/// A smaller stripe does not wait in a write window, so that small files are not delayed by large ones.
+const WINDOWED_BYTES_MIN: usize = 256 << 10;
+/// The pause before a file's stripes are written for the third time or more.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TIMEOUT_MESSAGE: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
 /// A function that sends commits to the leader, and returns one result for each.
 pub(super) type SendCommits<'a> = &'a dyn Fn(Vec<Op>) -> Vec<Result<Reply>>;
+
+/// A mount's write windows. Stripes that go to memory have their own, so that busy disks do not slow them down.
+#[derive(Debug, Default)]
+pub(super) struct WriteWindows {
+    disk: WriteWindow,
+    memory: WriteWindow,
+}
+
+/// What all steps of one flush share.
+pub(super) struct FlushContext<'a, F> {
+    pub(super) fabric: &'a F,
+    pub(super) windows: &'a WriteWindows,
+    pub(super) deadline: Deadline,
+    pub(super) send: SendCommits<'a>,
+    /// The stripes of a fetcher's temporary files are also offered here.
+    pub(super) downloads: Option<&'a ReadAhead>,
+}
 
 /// The state of one file in a flush, which may cover many files.
 struct FileFlush<'a> {
@@ -37,15 +61,11 @@ struct FileFlush<'a> {
 ///
 /// If a file's flush fails, or does not start before the deadline, the file's data stays buffered. If a file
 /// has been deleted and is no longer open, its data is discarded.
-///
-/// The stripes of a fetcher's temporary files are also offered to `downloads`.
 pub(super) fn flush<'a, F: Fabric>(
-    fabric: &F,
+    context: &FlushContext<'_, F>,
     files: impl Iterator<Item = &'a OpenFile>,
-    deadline: Deadline,
-    send: SendCommits<'_>,
-    downloads: Option<&ReadAhead>,
 ) -> (usize, Vec<(&'a OpenFile, Error)>) {
+    let FlushContext { fabric, deadline, .. } = *context;
     let mut jobs: Vec<FileFlush<'a>> = Vec::new();
     let mut failed = Vec::new();
     let mut released = 0;
@@ -82,17 +102,7 @@ pub(super) fn flush<'a, F: Fabric>(
         let policy = first.policy;
         let (same, other) = jobs.into_iter().partition(|job| job.policy == policy);
         jobs = other;
-        let mut results = write(fabric, policy, &same.iter().collect::<Vec<_>>(), deadline, send, downloads);
-        // Retry once for the files that failed with `Stale`, writing new stripes. The error can mean that the
-        // leader does not know one of the file's stripes, which happens in two cases:
-        // - The daemon restarted, and forgot its uncommitted stripes.
-        // - The stripe is shared with another file. That file's commit should have registered the stripe, but
-        //   was refused.
-        let (stale, jobs): (Vec<usize>, Vec<&FileFlush<'_>>) =
-            same.iter().enumerate().filter(|(at, _)| is_stale(&results[*at])).unzip();
-        for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline, send, downloads)) {
-            results[at] = result;
-        }
+        let results = write_until_known(context, policy, &same);
         for (job, result) in same.into_iter().zip(results) {
             let (freed, error) = finish(fabric, job.file, job.data, result);
             released += freed;
@@ -168,15 +178,40 @@ fn is_stale<T>(result: &Result<T>) -> bool {
     result.as_ref().is_err_and(|e| e.kind() == Kind::Stale)
 }
 
+/// Calls [`write`], and repeats it with new stripes for each file whose stripes the leader does not know. The leader
+/// reports that with `Stale`, in two cases:
+/// - It has restarted or was elected during the flush, which can happen any number of times.
+/// - The stripe is shared with another file. That file's commit should have registered the stripe, but was refused.
+///
+/// The attempts end at the deadline, when `write` fails with `TimedOut`.
+fn write_until_known<F: Fabric>(
+    context: &FlushContext<'_, F>,
+    policy: Policy,
+    jobs: &[FileFlush<'_>],
+) -> Vec<Result<Attr>> {
+    let mut results = write(context, policy, &jobs.iter().collect::<Vec<_>>());
+    let mut delay = Duration::ZERO;
+    loop {
+        let is_due = |(at, job): &(usize, &FileFlush<'_>)| {
+            is_stale(&results[*at]) && !is_stale(&context.fabric.attr(job.file.ino()))
+        };
+        let (due, again): (Vec<usize>, Vec<_>) = jobs.iter().enumerate().filter(is_due).unzip();
+        if due.is_empty() {
+            return results;
+        }
+        std::thread::sleep(std::mem::replace(&mut delay, RETRY_DELAY));
+        due.into_iter().zip(write(context, policy, &again)).for_each(|(at, result)| results[at] = result);
+    }
+}
+
 /// Writes and commits files that share a storage policy. Returns one result for each file.
 fn write<F: Fabric>(
-    fabric: &F,
+    context: &FlushContext<'_, F>,
     policy: Policy,
     jobs: &[&FileFlush<'_>],
-    deadline: Deadline,
-    send: SendCommits<'_>,
-    downloads: Option<&ReadAhead>,
 ) -> Vec<Result<Attr>> {
+    let FlushContext { fabric, windows, deadline, send, downloads } = *context;
+    let window = if policy.class == Class::Disk { &windows.disk } else { &windows.memory };
     let none = DirtyRanges::default();
     let all_inline = commits_inline(policy, jobs);
     let is_inline = |job: &FileFlush<'_>| all_inline || job.inline;
@@ -184,7 +219,7 @@ fn write<F: Fabric>(
         jobs.iter().map(|job| if is_inline(job) { &none } else { &*job.data.dirty }).collect();
     let plan = pack(&dirty, |file| jobs[file].data.keeps_zeros);
     let packed = &plan.stripes;
-    let ids = write_stripes(fabric, policy, packed, deadline);
+    let ids = write_stripes(fabric, window, policy, packed, deadline);
     if let Some(ahead) = downloads.filter(|_| jobs.iter().all(|job| job.data.keeps_zeros)) {
         ids.iter()
             .zip(packed)
@@ -262,13 +297,20 @@ fn propose(send: SendCommits<'_>, mut ops: Vec<Op>, deadline: Deadline) -> Vec<R
 /// Writes stripes, several in parallel. Returns one result for each stripe.
 fn write_stripes<F: Fabric>(
     fabric: &F,
+    window: &WriteWindow,
     policy: Policy,
     packed: &[PackedStripe<'_>],
     deadline: Deadline,
 ) -> Vec<Result<StripeId>> {
+    let write = |data: &[u8]| {
+        deadline.check(TIMEOUT_MESSAGE)?;
+        let is_large = data.len() >= WINDOWED_BYTES_MIN;
+        let _turn = is_large.then(|| window.enter(deadline, TIMEOUT_MESSAGE)).transpose()?;
+        fabric.write_stripe(policy, data)
+    };
     let numbered: Vec<_> = packed.iter().enumerate().collect();
     let mut ids = kos_types::map_unordered(&numbered, Sizing::local().flush_threads, |&(at, packed)| {
-        (at, deadline.check(TIMEOUT_MESSAGE).and_then(|()| fabric.write_stripe(policy, &packed.data)))
+        (at, write(&packed.data))
     });
     ids.sort_unstable_by_key(|&(at, _)| at);
     ids.into_iter().map(|(_, id)| id).collect()

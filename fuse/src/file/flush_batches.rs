@@ -27,7 +27,9 @@ impl<F: Fabric> FileTable<F> {
         send: flush::SendCommits<'_>,
     ) -> Vec<(&'a OpenFile, Error)> {
         let downloads = self.expects_download().then_some(&*self.read_cache.ahead);
-        let (released, mut failed) = flush::flush(&*self.fabric, files, self.deadline(), send, downloads);
+        let (windows, deadline) = (&self.write_windows, self.deadline());
+        let context = flush::FlushContext { fabric: &*self.fabric, windows, deadline, send, downloads };
+        let (released, mut failed) = flush::flush(&context, files);
         self.dirty.fetch_sub(released, Ordering::Relaxed);
         for (file, e) in &mut failed {
             if flush::is_deleted(&*self.fabric, file, e) {
@@ -76,7 +78,7 @@ impl<F: Fabric> FileTable<F> {
     /// errors are returned only for the files that the user owns or has opened for writing. All files are still flushed.
     pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
         let reports_error = |file: &OpenFile| {
-            let has_written = |uid| file.state().opened_by.contains(&uid);
+            let has_written = |uid| file.state().written_by.contains(&uid);
             user.is_none_or(|uid| {
                 has_written(uid) || self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid)
             })

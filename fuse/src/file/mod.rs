@@ -34,6 +34,7 @@ mod recover;
 mod state;
 mod suspended;
 mod write;
+mod write_window;
 mod writers;
 mod zeros;
 
@@ -91,6 +92,7 @@ pub(crate) struct FileTable<F> {
     /// has changed.
     evictions: AtomicU64,
     read_cache: ReadCache,
+    write_windows: flush::WriteWindows,
     exceeded_quotas: mapped_quota::ExceededQuotas,
     /// When a read last had to wait for a download from an upstream.
     last_miss: Mutex<Option<std::time::Instant>>,
@@ -119,6 +121,7 @@ impl<F: Fabric> FileTable<F> {
             reaping: Mutex::default(),
             evictions: AtomicU64::new(0),
             read_cache: ReadCache::default(),
+            write_windows: flush::WriteWindows::default(),
             exceeded_quotas: mapped_quota::ExceededQuotas::default(),
             last_miss: None.into(),
             fences: AtomicU64::new(0),
@@ -315,7 +318,7 @@ impl<F: Fabric> FileTable<F> {
             |state: &state::FileState| !state.deleted && (state.failing || state.suspended.is_some());
         let stuck: Vec<(Ino, Vec<u32>)> = self.select(|file| {
             let state = file.state();
-            is_stuck(&state).then(|| (file.ino(), state.opened_by.clone()))
+            is_stuck(&state).then(|| (file.ino(), state.written_by.clone()))
         });
         let mut users = HashSet::new();
         for (ino, writers) in stuck {
@@ -442,6 +445,16 @@ impl<F: Fabric> FileTable<F> {
     /// Discards the buffers of all files.
     pub(crate) fn discard_all(&self, why: &Error) {
         self.known_files().into_iter().for_each(|ino| self.discard(ino, why));
+    }
+
+    /// Discards the buffers of the files that one of `users` may have written, and of the files in `also`.
+    pub(crate) fn discard_of_users(&self, users: &HashSet<u32>, also: &HashSet<Ino>, why: &Error) {
+        let is_concerned = |file: &OpenFile| {
+            let writers = &file.state().written_by;
+            also.contains(&file.ino()) || writers.is_empty() || writers.iter().any(|uid| users.contains(uid))
+        };
+        let concerned: Vec<Ino> = self.select(|file| is_concerned(file).then(|| file.ino()));
+        concerned.into_iter().for_each(|ino| self.discard(ino, why));
     }
 
     /// Reports that written data was lost because the mount could not buffer it.

@@ -40,8 +40,8 @@ pub(crate) struct FileState {
     pub(super) attrs: Option<BufferedAttrs>,
     /// True if this mount created the file, and has not yet tried to commit any data to it.
     pub(crate) is_new: bool,
-    /// The users who have opened the file for writing since it was last idle, each once.
-    pub(crate) opened_by: Vec<u32>,
+    /// The users who have written to the file or opened it for writing since it was last idle, each once.
+    pub(crate) written_by: Vec<u32>,
     /// When the file became dirty, or `None` if it is clean.
     pub(crate) dirty_since: Option<Instant>,
     /// Counts flushes and other changes to the committed file. A read restarts if the count changes while it

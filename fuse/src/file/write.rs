@@ -9,6 +9,12 @@ use super::flusher::FlusherCommand;
 use super::{FileTable, writers};
 use crate::eviction_wait;
 
+fn add_user(users: &mut Vec<u32>, uid: u32) {
+    if !users.contains(&uid) {
+        users.push(uid);
+    }
+}
+
 impl<F: Fabric> FileTable<F> {
     /// Whether too much data is buffered, so that a write must wait for a flush. This throttles programs that
     /// outpace the background flusher. `own` is the number of bytes buffered for the file being written.
@@ -68,24 +74,23 @@ impl<F: Fabric> FileTable<F> {
         on_excess: impl FnOnce(),
     ) -> Result<u64> {
         let stored = self.buffer_mapped(ino, off, data, on_excess);
-        self.note_writer(ino, writers::UNKNOWN);
+        self.note_writer(ino, writers::UNKNOWN, None);
         stored
     }
 
     /// Records that a user has opened the file for writing.
     pub(crate) fn note_opener(&self, ino: Ino, uid: u32) {
         if let Some(file) = self.find(ino) {
-            let users = &mut file.state().opened_by;
-            if !users.contains(&uid) {
-                users.push(uid);
-            }
+            add_user(&mut file.state().written_by, uid);
         }
     }
 
-    /// Records which thread wrote to a file's buffer.
-    pub(crate) fn note_writer(&self, ino: Ino, thread: u32) {
+    /// Records which thread and which user wrote to a file's buffer.
+    pub(crate) fn note_writer(&self, ino: Ino, thread: u32, uid: Option<u32>) {
         if let Some(file) = self.find(ino) {
-            file.state().writers.add(thread);
+            let mut state = file.state();
+            state.writers.add(thread);
+            uid.into_iter().for_each(|uid| add_user(&mut state.written_by, uid));
         }
     }
 

@@ -1,9 +1,8 @@
 //! Recovers a mount's buffered writes and locks after its session was fenced.
 //!
 //! 1. [`Fs::suspend`] marks every file with buffered writes as *suspended*. A suspended file is not flushed.
-//! 2. In the next session, before any request runs, [`Fs::resume`] reclaims the locks. If any lock is lost,
-//!    the buffered writes of all files are discarded, because a lock on one file usually protects other
-//!    files.
+//! 2. In the next session, before any request runs, [`Fs::resume`] reclaims the locks. If a user loses a
+//!    lock, all buffered writes of that user are discarded, because a lock on one file usually protects other files.
 //! 3. The mount *resolves* each suspended file. It takes an exclusive lease, which makes any other writer
 //!    commit first, and asks the leader whether the file has changed. If the file is unchanged, it may be
 //!    flushed again. Otherwise its buffered writes are discarded and reported as lost.
@@ -22,6 +21,7 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
 use crate::leases::whole_file;
+use crate::waiting::MountLocks;
 
 /// The delay before retrying an operation that failed because the mount lost its session (`Fenced`).
 pub(crate) const FENCE_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -56,14 +56,18 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Reclaims the mount's locks in a new session, before any request runs. Discards all buffered writes if
-    /// a lock was lost.
+    /// Reclaims the mount's locks in a new session, before any request runs. Discards the buffered writes
+    /// that a lost lock may have protected.
     pub(super) fn resume(&self) -> Result<()> {
-        self.fabric.reclaim_locks(&|lost| {
+        self.fabric.reclaim_locks(&|ino, lock| self.locks.user_of(ino, lock), &|lost| {
             // Discard the buffered writes before marking the locks as lost. This order is safe if the process
             // crashes in between: the next process still finds the locks, fails to reclaim them, and discards
             // the remaining writes.
-            self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
+            let why = Error::new(Kind::Io, "the mount lost a lock while it was fenced");
+            match lost.iter().map(|(ino, lock)| self.locks.user_of(*ino, lock)).collect() {
+                Some(users) => self.files.discard_of_users(&users, &MountLocks::files_near(lost), &why),
+                None => self.files.discard_all(&why),
+            }
             self.locks.mark_lost(lost);
             self.revoke_mappings();
         })?;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use kos_types::fabric::Files as _;
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Fabric as _, Kind, Op, ROOT, Result, SetAttr, SetSize};
 

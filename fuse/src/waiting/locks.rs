@@ -110,6 +110,15 @@ impl MountLocks {
         lost.iter().for_each(|&holder| self.records.remove_lost(holder));
     }
 
+    /// Returns the user who took a lock, unless that is unknown or several users share the lock.
+    pub(crate) fn user_of(&self, ino: Ino, held: &FileLock) -> Option<u32> {
+        let is_owner = |own: &&HandleLockOwner| is_same_owner(own, &(ino, held.owner, 0, held.flock));
+        let handles: Vec<u64> = lock(&self.owners).iter().filter(is_owner).map(|own| own.2).collect();
+        let users = lock(&self.users);
+        let first = users.get(handles.first()?)?;
+        handles.iter().all(|handle| users.get(handle) == Some(first)).then_some(*first)
+    }
+
     fn lost_entry(&self, handle: u64, ino: Ino) -> (u64, (Ino, Note)) {
         (handle, (ino, Note::new(&self.buffers, &format!("lost-lock {handle}\n"))))
     }
@@ -118,6 +127,12 @@ impl MountLocks {
     pub(crate) fn mark_handle(&self, handle: u64, ino: Ino) {
         lock(&self.lost).extend([self.lost_entry(handle, ino)]);
         self.has_lost.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the files of these locks, and the files that are in use by the processes that have those files open.
+    pub(crate) fn files_near(locks: &[(Ino, FileLock)]) -> HashSet<Ino> {
+        let locked: HashSet<Ino> = locks.iter().map(|(ino, _)| *ino).collect();
+        super::lock_holders::files_of_holders(locked.clone()).into_iter().flatten().chain(locked).collect()
     }
 
     /// Returns the files that the processes with a lost lock have open or mapped, or `None` if that is unknown.
@@ -303,8 +318,8 @@ impl MountLocks {
         before_unlock: impl FnOnce(Option<Ino>),
     ) -> Result<()> {
         let locked = self.begin_release(handle);
-        lock(&self.users).remove(&handle);
         before_unlock(locked);
+        lock(&self.users).remove(&handle);
         if self.has_lost.load(Ordering::Relaxed) {
             lock(&self.lost).remove(&handle);
             lock(&self.revoked).remove(&handle);

@@ -8,6 +8,9 @@ use crate::{Error, FileLock, Ino, Kind, LockOutcome, Result, SessionId};
 /// then fails to reacquire them.
 pub type OnLocksLost<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
 
+/// Returns the user who took a lock, or `None` if that is unknown.
+pub type UserOfLock<'a> = &'a dyn Fn(Ino, &FileLock) -> Option<u32>;
+
 /// fcntl(2) and flock(2) locks that apply across all mounts. The default methods implement a backend without
 /// lock support.
 pub trait Locks: Send + Sync {
@@ -58,15 +61,15 @@ pub trait Locks: Send + Sync {
         None
     }
 
-    /// Reacquires the mount's locks in a new session, after the old session was lost. Either all locks are
-    /// reacquired, or all are lost.
+    /// Reacquires the mount's locks in a new session, after the old session was lost. Each user gets back either all
+    /// locks or none. If the user of any lock is unknown, all locks count as one user's.
     ///
     /// Lost locks are reported to the callback. The callback runs before the mount can send any change to the
     /// leader.
     ///
     /// # Errors
     /// `Io` or `Fenced` if the outcome is unknown. The caller opens another session and tries again.
-    fn reclaim_locks(&self, _lose: OnLocksLost<'_>) -> Result<()> {
+    fn reclaim_locks(&self, _user_of: UserOfLock<'_>, _lose: OnLocksLost<'_>) -> Result<()> {
         Ok(())
     }
 

@@ -16,7 +16,7 @@ mod tree_removal;
 
 pub use files::{Files, Prefetch};
 pub use jobs::Jobs;
-pub use locks::{Locks, OnLocksLost};
+pub use locks::{Locks, OnLocksLost, UserOfLock};
 pub use sealed_cache::SealedCacheAccess;
 pub use stripes::Stripes;
 pub use tree_removal::{REMOVAL_DEPTH_MAX, REMOVAL_RUNNING, TreeRemoval};

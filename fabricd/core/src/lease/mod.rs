@@ -60,7 +60,7 @@ pub struct LeaseLimits {
     /// How long a mount may keep a new exclusive lease before the leader can recall it. This lets the mount
     /// make progress even when other mounts want the same lease.
     pub min_hold: u64,
-    /// The time allowed for acknowledging a recall. It is enough to flush a full write buffer to a slow disk.
+    /// The time allowed for acknowledging a recall. It starts again whenever the mount makes progress with a flush.
     pub recall: u64,
     /// How long a request waits while the leader is unreachable. This is long enough for the leader to
     /// restart.

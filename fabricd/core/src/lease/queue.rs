@@ -8,7 +8,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::ranges::LeaseRange;
-use super::table::{LeaseSession, LeaseTable, OutstandingRecall};
+use super::table::{LeaseSession, LeaseTable, OutstandingRecall, RECALL_EXTENSIONS};
 use super::{GrantId, Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
 use kos_types::{Ino, SessionId};
 
@@ -219,8 +219,10 @@ impl LeaseTable {
         message: ToClient,
     ) {
         let deadline = self.recall_deadline(now, session).saturating_add(self.drop_time(session, ino));
-        self.recalls
-            .insert(id, OutstandingRecall { session, deadline, message: message.clone(), ino, order: id });
+        let deadline_max = deadline.saturating_add(RECALL_EXTENSIONS * self.limits.recall);
+        let recall =
+            OutstandingRecall { session, deadline, deadline_max, message: message.clone(), ino, order: id };
+        self.recalls.insert(id, recall);
         self.send(session, message);
     }
 

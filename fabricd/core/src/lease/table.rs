@@ -149,6 +149,10 @@ pub enum LeaseAction {
     },
 }
 
+/// How many times [`LeaseLimits::recall`] a mount may take in addition while it is flushing. The limit exists because the
+/// flushes may be those of other files. It lets the mount take as long as the requests that wait for it.
+pub(super) const RECALL_EXTENSIONS: u64 = 11;
+
 /// A deadline that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
 
@@ -200,6 +204,8 @@ pub(super) struct LeaseSession {
     pub(super) last_full_release: u64,
     /// True if the session's mount understands [`ToClient::Flush`].
     pub(super) supports_flush: bool,
+    /// The number of the mount's stripes and commits that the leader is working on.
+    flush_steps: usize,
     /// See [`LeaseEvent::SlowFiles`].
     pub(super) slow_files: Vec<(Ino, u64)>,
 }
@@ -218,6 +224,8 @@ pub(super) struct InodeLeases {
 pub(super) struct OutstandingRecall {
     pub(super) session: SessionId,
     pub(super) deadline: u64,
+    /// The time beyond which no progress postpones the deadline.
+    pub(super) deadline_max: u64,
     pub(super) message: ToClient,
     pub(super) ino: Ino,
     /// The recall's position for [`LeaseTable::poll_recalls`]. This is its own ID, unless it replaces an earlier
@@ -320,6 +328,7 @@ impl LeaseTable {
             last_release: 0,
             last_full_release: 0,
             supports_flush: false,
+            flush_steps: 0,
             slow_files: Vec::new(),
         };
         self.sessions.insert(id, session);
@@ -418,12 +427,35 @@ impl LeaseTable {
         }
     }
 
+    /// Records that the leader is storing a stripe or a commit for a mount. The mount's recalls may be waiting for that,
+    /// so they do not expire until some time after [`Self::end_flush_step`].
+    pub fn begin_flush_step(&mut self, session: SessionId) {
+        self.sessions.entry(session).and_modify(|entry| entry.flush_steps += 1);
+    }
+
+    /// Ends what [`Self::begin_flush_step`] began, and restarts the timers of the mount's recalls.
+    pub fn end_flush_step(&mut self, now: u64, session: SessionId) {
+        // The session may have been reopened meanwhile.
+        self.sessions
+            .entry(session)
+            .and_modify(|entry| entry.flush_steps = entry.flush_steps.saturating_sub(1));
+        for recall in self.recalls.values_mut().filter(|recall| recall.session == session) {
+            recall.deadline = recall.deadline.max(recall.deadline_max.min(now + self.limits.recall));
+        }
+    }
+
+    /// Returns the time at which a recall becomes overdue.
+    fn due(&self, recall: &OutstandingRecall) -> u64 {
+        let is_flushing = self.sessions.get(&recall.session).is_some_and(|entry| entry.flush_steps > 0);
+        if is_flushing { recall.deadline_max } else { recall.deadline }
+    }
+
     /// Returns the time at which the next [`LeaseEvent::Tick`] is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         let sessions =
             self.sessions.values().filter(|s| s.state != SessionStatus::Fencing).map(|s| s.expires);
-        let recall = self.recalls.values().map(|recall| recall.deadline).min();
+        let recall = self.recalls.values().map(|recall| self.due(recall)).min();
         sessions.chain(recall).chain(self.hold_timers.first().map(|hold| hold.0)).min()
     }
 
@@ -504,7 +536,7 @@ impl LeaseTable {
     }
 
     fn handle_timers(&mut self, now: u64) {
-        let overdue = self.recalls.values().filter(|r| r.deadline <= now).map(|r| r.session);
+        let overdue = self.recalls.values().filter(|r| self.due(r) <= now).map(|r| r.session);
         let expired = self.sessions.iter().filter(|(_, s)| s.expires <= now).map(|(&id, _)| id);
         for session in overdue.chain(expired).collect::<Vec<_>>() {
             match self.sessions.get(&session) {

@@ -310,12 +310,13 @@ impl Client {
         retry.map_or(Ok(()), Err)
     }
 
-    /// Repeats the creates that a lost session has left in the queue, oldest first.
-    pub(super) fn repeat_deferred(&self, has_lost_locks: bool) -> Result<()> {
+    /// Repeats the creates that a lost session has left in the queue, oldest first. `has_lost_locks` tells whether a
+    /// user has lost locks.
+    pub(super) fn repeat_deferred(&self, has_lost_locks: impl Fn(u32) -> bool) -> Result<()> {
         let mut result = Ok(());
         for (record, opens) in self.claim_files(&|_| true, self.options.timeout)? {
             let DeferredRecord { claim: fenced, seq, create, contents, .. } = record;
-            let ino = create.ino;
+            let (ino, has_lost_locks) = (create.ino, has_lost_locks(create.owner.uid));
             let request = MountRequest::RepeatCreate(
                 Box::new(RepeatedCreate { fenced, seq, create, contents, has_lost_locks }),
                 opens,

@@ -318,8 +318,8 @@ impl fabric::Locks for Client {
         self.suspend()
     }
 
-    fn reclaim_locks(&self, lose: fabric::OnLocksLost<'_>) -> Result<()> {
-        self.reclaim(lose)
+    fn reclaim_locks(&self, user_of: fabric::UserOfLock<'_>, lose: fabric::OnLocksLost<'_>) -> Result<()> {
+        self.reclaim(user_of, lose)
     }
 
     fn cancel_lock(&self, request: u64) -> Result<()> {

@@ -4,9 +4,9 @@
 //! - After the leader has fenced (ended) its session, the client tries to *reclaim* its locks in a new
 //!   session. Until that attempt ends, the locks are *suspended*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use kos_types::{FileLock, Ino, SessionId};
+use kos_types::{FileLock, Ino, Result, SessionId};
 
 use crate::limits::LOCKS_PER_MESSAGE_MAX;
 
@@ -50,6 +50,44 @@ struct Suspension {
     /// True if the client held any lock when the session was lost. The `locks` list cannot show this, because
     /// it is emptied once the leader has decided whether to give the locks back.
     has_locks: bool,
+}
+
+/// The users who do not get the locks of a lost session back.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LockLoss {
+    Of(BTreeSet<u32>),
+    OfAll,
+}
+
+impl LockLoss {
+    /// Reclaims the locks of as many `users` as possible. `users` is `None` if the user of a lock is unknown.
+    ///
+    /// `request` asks the leader for the locks of the selected users, and returns whether it has granted them all. Each
+    /// request replaces what the previous one was granted.
+    pub(crate) fn find(
+        users: Option<BTreeSet<u32>>,
+        request: impl Fn(&dyn Fn(Option<u32>) -> bool) -> Result<bool>,
+    ) -> Result<Self> {
+        if request(&|_| true)? {
+            return Ok(Self::Of(BTreeSet::new()));
+        }
+        let Some(users) = users else { return Ok(Self::OfAll) };
+        let mut losers = BTreeSet::new();
+        for &uid in &users {
+            if users.len() == 1 || !request(&|user| user == Some(uid))? {
+                losers.insert(uid);
+            }
+        }
+        let has_rest = losers == users || request(&|user| user.is_some_and(|uid| !losers.contains(&uid)))?;
+        Ok(Self::Of(if has_rest { losers } else { users }))
+    }
+
+    pub(crate) fn concerns(&self, uid: u32) -> bool {
+        match self {
+            Self::Of(users) => users.contains(&uid),
+            Self::OfAll => true,
+        }
+    }
 }
 
 impl LockSet {
@@ -170,19 +208,20 @@ impl LockSet {
         false
     }
 
-    /// Applies the leader's decision on whether the client gets back the locks of its lost session. Returns
+    /// Applies the leader's decision: the client gets back the `granted` locks of its lost session. Returns
     /// the locks that are lost, and the postponed unlocks that must now be sent to the leader.
-    pub(crate) fn resume(&mut self, is_reclaimed: bool) -> (Locks, Locks) {
+    pub(crate) fn resume(&mut self, granted: &[(Ino, FileLock)]) -> (Locks, Locks) {
         let Some(Suspension { locks, released, .. }) = self.suspension.take() else {
             return Default::default();
         };
         self.suspension =
             Some(Suspension { is_decided: true, has_locks: !locks.is_empty(), ..Suspension::default() });
-        if !is_reclaimed {
-            return (locks, Vec::new());
-        }
-        locks.iter().chain(&released).for_each(|&(ino, lock)| self.record(ino, lock));
-        (Vec::new(), released)
+        let owner = |(ino, lock): &(Ino, FileLock)| (*ino, lock.owner, lock.flock);
+        let granted: BTreeSet<Owner> = granted.iter().map(owner).collect();
+        let (kept, lost): (Locks, Locks) = locks.into_iter().partition(|lock| granted.contains(&owner(lock)));
+        let released: Locks = released.into_iter().filter(|range| granted.contains(&owner(range))).collect();
+        kept.iter().chain(&released).for_each(|&(ino, lock)| self.record(ino, lock));
+        (lost, released)
     }
 
     /// Ends the recovery of a lost session's locks, so that new lock requests can proceed. Call this after
@@ -221,8 +260,8 @@ mod tests {
         held.record(ino, lock(1, None, 0, u64::MAX));
         assert_eq!(held.all(), [(ino, lock(2, read, 5, 6))]);
         held.suspend(None);
-        assert_eq!((held.all(), held.resume(false).0), (Vec::new(), vec![(ino, lock(2, read, 5, 6))]));
-        assert_eq!(held.resume(false).0, []);
+        assert_eq!((held.all(), held.resume(&[]).0), (Vec::new(), vec![(ino, lock(2, read, 5, 6))]));
+        assert_eq!(held.resume(&[]).0, []);
     }
 
     #[test]
@@ -236,7 +275,8 @@ mod tests {
         held.confirm(ino, &lock(1, None, 0, 9));
         held.suspend(None);
         assert!(held.is_in_doubt() && held.suspended() == [(ino, lock(2, write, 2, 3))]);
-        assert_eq!((held.resume(true).1, held.all()), (vec![(ino, lock(2, None, 0, 9))], Vec::new()));
+        let all = held.suspended().to_vec();
+        assert_eq!((held.resume(&all).1, held.all()), (vec![(ino, lock(2, None, 0, 9))], Vec::new()));
     }
 
     #[test]
@@ -252,10 +292,45 @@ mod tests {
             (held.fenced(), held.suspended()),
             (Some(SessionId(7)), &[(ino, lock(1, write, 0, 10))][..])
         );
-        assert_eq!(held.resume(true), (Vec::new(), vec![(ino, lock(1, None, 0, 5))]));
+        let all = held.suspended().to_vec();
+        assert_eq!(held.resume(&all), (Vec::new(), vec![(ino, lock(1, None, 0, 5))]));
         assert!(held.is_suspended() && held.all() == [(ino, lock(1, write, 5, 10))]);
         held.end_suspension();
         assert!(!held.is_suspended() && held.release(ino, lock(1, None, 5, 10)));
+    }
+
+    #[test]
+    fn only_the_granted_owners_get_their_locks_back() {
+        let (ino, write) = (Ino(2), Some(LockKind::Write));
+        let [first, second] = [1, 2].map(|owner| (ino, lock(owner, write, 10 * owner, 10 * owner + 5)));
+        let mut held = LockSet::default();
+        [first, second].into_iter().for_each(|(ino, lock)| held.record(ino, lock));
+        held.suspend(None);
+        assert!(!held.release(ino, lock(1, None, 10, 11)));
+        assert_eq!((held.resume(&[second]), held.all()), ((vec![first], Vec::new()), vec![second]));
+    }
+
+    /// Returns who loses locks if those of `contended` were taken, and whose locks the leader holds in the end.
+    fn reclaim(users: &[u32], contended: &[u32]) -> (LockLoss, Vec<u32>) {
+        let granted = std::cell::RefCell::new(Vec::new());
+        let loss = LockLoss::find(Some(users.iter().copied().collect()), |is_wanted| {
+            let wanted: Vec<u32> = users.iter().copied().filter(|&uid| is_wanted(Some(uid))).collect();
+            let is_free = !wanted.iter().any(|uid| contended.contains(uid));
+            granted.replace(if is_free { wanted } else { Vec::new() });
+            Ok(is_free)
+        });
+        (loss.expect("every request is answered"), granted.into_inner())
+    }
+
+    #[test]
+    fn contended_lock_costs_only_its_users_locks() {
+        let of = |users: &[u32]| LockLoss::Of(users.iter().copied().collect());
+        assert_eq!(reclaim(&[1, 2, 3], &[]), (of(&[]), vec![1, 2, 3]));
+        assert_eq!(reclaim(&[1, 2, 3], &[3]), (of(&[3]), vec![1, 2]));
+        assert_eq!(reclaim(&[1, 2, 3], &[1, 2]), (of(&[1, 2]), vec![3]));
+        assert_eq!(reclaim(&[1, 2], &[1, 2]), (of(&[1, 2]), vec![]));
+        assert_eq!(reclaim(&[1], &[1]), (of(&[1]), vec![]));
+        assert_eq!(LockLoss::find(None, |_| Ok(false)), Ok(LockLoss::OfAll));
     }
 
     #[test]

@@ -4,10 +4,13 @@
 //! - Can the client have its locks back?
 //! - Are the files for which it has buffered writes unchanged?
 
-use kos_types::fabric::OnLocksLost;
-use kos_types::{Error, Kind, Op, Result, SessionId, lock};
+use std::collections::BTreeSet;
+
+use kos_types::fabric::{OnLocksLost, UserOfLock};
+use kos_types::{Error, FileLock, Ino, Kind, Op, Result, SessionId, lock};
 use kos_types::{Fabric as _, Reply};
 
+use super::lock_set::LockLoss;
 use super::{Client, answer, unexpected};
 use crate::limits::LOCKS_PER_MESSAGE_MAX;
 use crate::protocol::message::to_wire;
@@ -35,18 +38,18 @@ impl Client {
         fenced
     }
 
-    /// Asks the leader to give back the locks of the lost session. The leader grants either all of them or
-    /// none. If it grants none, the lost locks are passed to the `lose` callback.
-    pub(super) fn reclaim(&self, lose: OnLocksLost<'_>) -> Result<()> {
+    /// Asks the leader to give back the locks of the lost session. Each user gets either all locks or none. The lost
+    /// locks are passed to the `lose` callback.
+    pub(super) fn reclaim(&self, user_of: UserOfLock<'_>, lose: OnLocksLost<'_>) -> Result<()> {
         let (lost, released) = loop {
             let restorations = lock(&self.locks).restorations;
-            let is_reclaimed = self.request_suspended_locks()?;
-            self.repeat_deferred(!is_reclaimed)?;
+            let (loss, granted) = self.request_suspended_locks(user_of)?;
+            self.repeat_deferred(|uid| loss.concerns(uid))?;
             // Ask again if the client has registered with a leader meanwhile. A registration leaves out the
             // suspended locks, so that leader may not know them.
             let mut locks = lock(&self.locks);
-            if !is_reclaimed || locks.restorations == restorations {
-                break locks.resume(is_reclaimed);
+            if granted.is_empty() || locks.restorations == restorations {
+                break locks.resume(&granted);
             }
         };
         if !lost.is_empty() {
@@ -65,19 +68,26 @@ impl Client {
         Ok(())
     }
 
-    /// Returns true if the leader grants all locks of the lost session, or if there are none.
-    fn request_suspended_locks(&self) -> Result<bool> {
+    /// Asks for the locks of the lost session. Returns who has lost locks, and the granted locks.
+    fn request_suspended_locks(&self, user_of: UserOfLock<'_>) -> Result<(LockLoss, Vec<(Ino, FileLock)>)> {
         let (fenced, locks) = {
             let held = lock(&self.locks);
             (held.fenced(), held.suspended().to_vec())
         };
-        match fenced {
+        let users: Vec<Option<u32>> = locks.iter().map(|(ino, lock)| user_of(*ino, lock)).collect();
+        let select = |wanted: &dyn Fn(Option<u32>) -> bool| -> Vec<_> {
+            locks.iter().zip(&users).filter(|(_, user)| wanted(**user)).map(|(lock, _)| *lock).collect()
+        };
+        let known: Option<BTreeSet<u32>> = users.iter().copied().collect();
+        let loss = LockLoss::find(known, |wanted| match (fenced, select(wanted)) {
             _ if locks.is_empty() => Ok(true),
-            Some(fenced) if locks.len() <= LOCKS_PER_MESSAGE_MAX => {
-                self.is_allowed(&MountRequest::ReclaimLocks(fenced, locks))
+            (Some(fenced), wanted) if wanted.len() <= LOCKS_PER_MESSAGE_MAX => {
+                self.is_allowed(&MountRequest::ReclaimLocks(fenced, wanted))
             }
             _ => Ok(false),
-        }
+        })?;
+        let granted = select(&|user| user.map_or(loss != LockLoss::OfAll, |uid| !loss.concerns(uid)));
+        Ok((loss, granted))
     }
 
     /// Asks the leader for the outcome of a metadata change. Used when the session was fenced (ended) before

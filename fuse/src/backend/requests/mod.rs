@@ -326,12 +326,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             return reply(map_errno(self.fs.write_mapped(node, off, data, kill_suidgid)).map(|_| len));
         }
         if outdated.is_none()
-            && let Some((written, _held)) = writing::write_now(&self.fs, node, &write, context.caller.pid)
+            && let Some((written, _held)) = writing::write_now(&self.fs, node, &write, context)
         {
             return completion.finish(&self.fs, written, None, 1, reply);
         }
-        let (data, thread) = (data.to_vec(), context.caller.pid);
-        let write = LeasedWrite { at, data, kill_suidgid, thread, completion };
+        let write = LeasedWrite { at, data: data.to_vec(), kill_suidgid, context, completion };
         if let Some(pages) = outdated {
             return write.run_after_dropping(&self.fs, pages, reply);
         }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use kos_types::lease::{LeaseGuard, Mode, Span};
 use kos_types::{Fabric, Ino};
 
-use super::WriteArgs;
 use super::replies::{ReplyFn, map_errno};
 use super::timeouts::TimeoutGuard;
+use super::{RequestContext, WriteArgs};
 use crate::arena::exactly_once;
 use crate::fs::{ATTEMPTS_MAX, Fs, SyncOutcome, should_retry};
 use crate::leases::{KernelNotification, PageLock, whole_file};
@@ -25,15 +25,16 @@ pub(super) fn write_now<F: Fabric>(
     fs: &Fs<F>,
     node: Ino,
     write: &WriteArgs<'_>,
-    thread: u32,
+    context: RequestContext,
 ) -> Option<(kos_types::Result<u64>, Box<dyn LeaseGuard>)> {
     if write.data.len() < UNCOPIED_BYTES_MIN || write.flags & (libc::O_APPEND | libc::O_DSYNC) != 0 {
         return None;
     }
     let held = fs.held_lease_for_write(node, (write.off, write.data.len() as u64))?;
+    let thread = context.caller.pid;
     let allowed = fs.locks.check(write.handle).and_then(|()| fs.locks.check_process(thread));
     let written = allowed.and_then(|()| fs.write(node, Some(write.off), write.data, write.kill_suidgid));
-    fs.files.note_writer(node, thread);
+    fs.files.note_writer(node, thread, Some(context.uid()));
     (!should_retry(&written, ATTEMPTS_MAX)).then_some((written, held))
 }
 
@@ -101,8 +102,7 @@ pub(super) struct LeasedWrite {
     pub(super) data: Vec<u8>,
     /// Whether to clear the setuid and setgid bits.
     pub(super) kill_suidgid: bool,
-    pub(super) thread: u32,
-
+    pub(super) context: RequestContext,
     pub(super) completion: WriteCompletion,
 }
 
@@ -124,13 +124,13 @@ impl LeasedWrite {
         fs.with_lease_for_write(node, (self.at, len.into()), (off, len.into()), move |fs, leased| {
             let current = self.completion.once.as_ref().map(exactly_once::TrackedRequest::enter);
             let allowed = leased.and_then(|()| fs.locks.check(handle));
-            let allowed = allowed.and_then(|()| fs.locks.check_process(self.thread));
+            let allowed = allowed.and_then(|()| fs.locks.check_process(self.context.caller.pid));
             let written = allowed.and_then(|()| fs.write(node, self.at, &self.data, self.kill_suidgid));
             if should_retry(&written, attempts) {
                 drop(current);
                 return self.run(fs, attempts - 1, reply);
             }
-            fs.files.note_writer(node, self.thread);
+            fs.files.note_writer(node, self.context.caller.pid, Some(self.context.uid()));
             self.completion.finish(fs, written, current, attempts, reply);
         });
     }
