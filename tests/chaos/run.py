@@ -26,7 +26,8 @@ from history import Fault, Op, history
 from loads import HOME, LOADS, STOP
 from machines import HERE, Machines
 from promises import Check, standstills
-from scenarios import CATALOG, SCENARIOS, Effect, Scene, prepare_slow_fsync
+from scenarios import CATALOG, SCENARIOS, prepare_slow_fsync
+from scene import Effect, Scene
 
 SHOWN = 60
 # For all to be well after a fault.
@@ -60,7 +61,7 @@ class Run:
         self.machines.run("machines", 0)
         for machine in self.machines.all:
             self.machines.boot(machine)
-        if "slow-fsync" in faults:
+        if {"slow-fsync", "busy-syncs"} & set(faults):
             prepare_slow_fsync(self.machines)
         if self.machines.before:
             # A cluster that this build creates has a cluster version that an earlier release cannot join.

@@ -1,75 +1,16 @@
-"""Faults with several steps, and the effect that each fault may have on programs."""
+"""Faults with several steps, and the catalog of all faults."""
 
 import random
-import re
-import subprocess
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from enum import Enum, auto
 from pathlib import Path
 
 import faults
+import gradual
 import overload
-from audit import Audit
 from machines import HERE, STATE, Machines
 from oplog import HOME
-
-# Seconds that the cluster gets to rebuild or free shards.
-REPAIR_TIME = 4
-# Seconds until the leader must give up on an absent machine, with the longest rebuild delay.
-AWAY_LIMIT = 120
-
-
-class Effect(Enum):
-    """What programs on the faulted machine may see."""
-
-    NONE = auto()  # no errors
-    SILENCE = auto()  # errors, but only on files and locks that other machines use
-    CRASH = auto()  # errors, and the loss of data that was neither closed nor synced
-
-
-@dataclass
-class Scene:
-    """A fault in progress. The runner restarts the machines in `crashed` and the victim afterwards."""
-
-    machines: Machines
-    victim: int
-    audit: Audit
-    stop_programs: Callable[[int, float], bool]
-    restart: Callable[[int], None]
-    crashed: set[int] = field(default_factory=set)
-    lost_quorum: bool = False
-
-    def others(self) -> list[int]:
-        return [machine for machine in self.machines.all if machine != self.victim]
-
-    def halt(self, *machines: int) -> None:
-        self.crashed.update(machines)
-        self.machines.halt(*machines)
-
-    def outlast_rebuild_delay(self) -> None:
-        """Writes witnesses and waits until the leader logs that the victim's rebuild delay has expired."""
-        event = re.compile(rf"10\.77\.0\.{self.victim}:\d+ (?:is still unreachable|stays away)")
-
-        def expiries() -> int:
-            return len(event.findall((self.machines.directory / "timeline").read_text(errors="replace")))
-
-        before = expiries()
-        self.audit.write(random.choice(self.others()), "degraded")
-        if not self.machines.wait(lambda: expiries() > before, AWAY_LIMIT * self.machines.patience):
-            self.audit.violations.append(f"the rebuild delay of machine {self.victim} does not expire")
-        time.sleep(REPAIR_TIME)
-
-    def copy_disk(self, to: Path) -> None:
-        """Takes a crash-consistent image of the victim's disk, as a hypervisor's snapshot does."""
-        mounted, disk = f"{self.machines.root(self.victim)}{STATE}", self.machines.tree(self.victim) / "disk"
-        subprocess.run(["fsfreeze", "--freeze", mounted], check=True)
-        try:
-            subprocess.run(["cp", "--sparse=always", disk, to], check=True)
-        finally:
-            subprocess.run(["fsfreeze", "--unfreeze", mounted], check=True)
+from scene import REPAIR_TIME, Effect, Entry, Scene
 
 
 def long_cut(scene: Scene) -> None:
@@ -194,8 +135,6 @@ def overloaded(scene: Scene) -> None:
         time.sleep(15)
 
 
-Entry = tuple[Effect, Callable[[Scene], None]]
-
 # The runner writes witnesses before each of these faults and checks them afterwards.
 SCENARIOS: dict[str, Entry] = {
     "long-cut": (Effect.SILENCE, long_cut),
@@ -207,6 +146,7 @@ SCENARIOS: dict[str, Entry] = {
     "flip-bits": (Effect.CRASH, flip_bits),
     "slow-fsync": (Effect.SILENCE, slow_fsync),
     "overload": (Effect.NONE, overloaded),
+    **gradual.SCENARIOS,
 }
 
 

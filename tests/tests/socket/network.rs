@@ -1,8 +1,11 @@
 //! Tests of remote mounts over a network with broken connections, delays and partitions.
 
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::FileExt;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::{FileExt, PermissionsExt as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -148,6 +151,44 @@ fn partitioned_mount_loses_locks_and_serves_no_stale_data() {
     wait_for("the lock", || try_lock(&there));
     there.write_all_at(b"x", 0).expect("with a new descriptor");
     drop((there, file));
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn lost_lock_costs_another_user_nothing() {
+    const LOGGER: &str = "
+import fcntl, os, sys
+lock, log = (os.open(name, os.O_WRONLY | os.O_CREAT) for name in ('own-lock', 'log'))
+fcntl.flock(lock, fcntl.LOCK_EX)
+os.fsync(log)
+os.write(log, b'before ')
+print(flush=True)
+sys.stdin.read()
+os.write(log, b'after')
+os.fsync(log)
+os.write(lock, b'still mine')
+";
+    let (mut daemon, proxy, second) = start();
+    fs::set_permissions(daemon.mem(), fs::Permissions::from_mode(0o777)).expect("chmod");
+    let (there, here) = (open(&second.mem(), "lock"), open(&daemon.mem(), "lock"));
+    assert!(try_lock(&there));
+    let mut logger = Command::new("/usr/bin/python3");
+    logger.args(["-c", LOGGER]).current_dir(second.mem()).uid(54_322).gid(54_322);
+    let mut logger = logger.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("starts");
+    let ready = BufReader::new(logger.stdout.take().expect("a pipe")).read_line(&mut String::new());
+    assert_eq!(ready.expect("read"), 1);
+
+    proxy.set_down(true);
+    wait_for("the fence", || try_lock(&here));
+    proxy.set_down(false);
+    proxy.cut();
+    let is_refused = |e: std::io::Error| e.raw_os_error() == Some(libc::EIO);
+    wait_for("the loss of the lock", || there.write_all_at(b"x", 0).is_err_and(is_refused));
+    assert!(!try_lock(&open(&daemon.mem(), "own-lock")));
+    assert!(logger.wait().expect("ends").success());
+    assert_eq!(fs::read(daemon.mem().join("log")).expect("read"), b"before after");
+    drop((there, here));
     second.umount(false);
     daemon.stop();
 }
