@@ -54,7 +54,7 @@ def bystanders(scene: Scene) -> Iterator[None]:
     """Runs an idle job on every machine, and holds a lock on the victim. Neither may suffer from other programs' load."""
     machines, victim, other = scene.machines, scene.victim, scene.others()[0]
     must(machines, victim, f"mkdir {BUSY} && rm -f /tmp/held /tmp/release")
-    submit = "kos submit --restart no --cpus 0.1 --on host=$(hostname) -- sleep 3000"
+    submit = "kos submit --restart no --on host=$(hostname) -- sleep 3000"
     jobs = [must(machines, machine, submit) for machine in machines.all]
     are_running = " && ".join(f"grep -x 'state = \"running\"' /kos/jobs/{job}/status" for job in jobs)
     must(machines, victim, f"until {are_running}; do sleep 0.5; done")

@@ -43,6 +43,8 @@ pub(super) struct ModelFabric {
     /// The inode number of a file whose commits should fail with `QuotaExceeded`. The value 0 disables this
     /// fault.
     pub(super) refused_ino: AtomicU64,
+    /// The number of further commits that fail with `Stale`, as they do after a change of the leader.
+    pub(super) stale_commits: AtomicU64,
     /// Bytes that have been reserved and not yet released.
     pub(super) reserved: AtomicI64,
     /// The number of calls to `sync`.
@@ -62,6 +64,7 @@ impl Default for ModelFabric {
         Self {
             inner,
             full: AtomicBool::default(),
+            stale_commits: AtomicU64::default(),
             delay_millis: AtomicU64::default(),
             waiting: AtomicU64::default(),
             refused_ino: AtomicU64::default(),
@@ -109,6 +112,13 @@ impl Fabric for ModelFabric {
             self.wait();
             if self.refused_ino.load(Ordering::Relaxed) == ino.0 {
                 return Err(Error::new(Kind::QuotaExceeded, "model: refused"));
+            }
+            if self
+                .stale_commits
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+                .is_ok()
+            {
+                return Err(Error::new(Kind::Stale, "model: the leader does not know the stripes"));
             }
         }
         let mut inner = self.inner_mut();

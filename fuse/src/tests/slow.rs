@@ -50,6 +50,20 @@ fn slow_flush_times_out_and_succeeds_on_retry() {
 }
 
 #[test]
+fn flush_is_repeated_through_leader_changes_until_its_deadline() {
+    let (model, mut fs) = with_timeout(500);
+    let (file, bytes) = (create(&fs, "a"), Rng::seeded(1).bytes(1 << 20));
+    fs.write(file, Some(0), &bytes, false).expect("write");
+    model.stale_commits.store(u64::MAX, Ordering::Relaxed);
+    assert_eq!(kind(fs.files.flush(file)), Kind::TimedOut);
+    end_slowness(&model, &mut fs);
+    model.stale_commits.store(5, Ordering::Relaxed);
+    fs.files.flush(file).expect("the sixth leader stays");
+    assert_eq!(model.attr(file).expect("attr").size, 1 << 20);
+    assert!(read(&fs, file, 0, bytes.len()).expect("read") == bytes);
+}
+
+#[test]
 fn waiting_for_concurrent_flush_times_out() {
     let (model, fs) = with_timeout(1000);
     let file = create(&fs, "a");
