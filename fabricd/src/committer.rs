@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kos_core::clock::{ClockReading, ClockUpdate};
 use kos_core::cluster::roles::{self, Handicap};
 use kos_core::upstream::LinkRecord;
 use kos_core::visibility;
@@ -22,6 +23,7 @@ use kos_types::{
     Recode, Reply, Result, SessionId, Share, StripeId, Time, lock,
 };
 
+use crate::clock;
 use crate::counters::Counters;
 use crate::crashes;
 use crate::events::EventLog;
@@ -80,6 +82,8 @@ pub(crate) struct NodeState {
     pub(crate) sealed_caches: CacheCoordinator,
     /// The group-commit queue, which applies the commands of concurrent callers together.
     pub(crate) committer: GroupCommit<Proposal, Result<Reply>>,
+    /// The reading of the clocks to which the stored timers refer. `None` until this server has stored one.
+    pub(crate) clock_mark: Mutex<Option<ClockReading>>,
     pub(crate) sync: GroupSync,
     pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
@@ -190,6 +194,9 @@ impl NodeState {
         } else {
             WriteThread::DiskQueue
         };
+        if let Err(e) = self.follow_clock(by) {
+            return group.drain(..).map(|_| Err(e.clone())).collect();
+        }
         let mut tables = Overlay::new(&*self.db);
         let (mut index, mut ran, mut bytes) = (Vec::new(), Vec::new(), 0);
         while (bytes < BATCH_BYTES || awaits_contents(&ran, group))
@@ -252,6 +259,47 @@ impl NodeState {
             Ok(reply)
         };
         ran.into_iter().map(end).collect()
+    }
+
+    /// Makes the stored timers refer to the current wall clock. The caller must hold the commit lock.
+    fn follow_clock(&self, by: WriteThread) -> Result<()> {
+        let now = clock::read();
+        let marked = *lock(&self.clock_mark);
+        if marked.is_some_and(|marked| marked.covers(now)) {
+            return Ok(());
+        }
+        let update = kos_core::clock::follow(&*self.db, marked, now).unwrap_or_else(|e| {
+            // One damaged record must not stop every command.
+            kos_types::log!("fabricd: cannot adjust timers to the clock: {e}; they may end early or late");
+            ClockUpdate::mark_only(now)
+        });
+        let written = self.db.write_by(by, update.changes);
+        // A failed write may yet take effect. Only the stored mark then shows whether the timers have moved.
+        *lock(&self.clock_mark) = written.is_ok().then_some(now);
+        if let Some(step) = update.step {
+            if marked.is_some() {
+                kos_types::log!(
+                    "fabricd: the clock has jumped by {} seconds; adjusting timers",
+                    step.to - step.from
+                );
+            }
+            self.changed_jobs.mark_all();
+            self.changed_jobs_for_index.mark_all();
+            self.update_settings();
+        }
+        written
+    }
+
+    /// Keeps the stored timers in step with the clock while no commands arrive. Without timers, an idle server writes
+    /// nothing.
+    pub(crate) fn keep_time(&self, has_started_jobs: bool) -> Result<()> {
+        let is_marked = lock(&self.clock_mark).is_some_and(|marked| marked.covers(clock::read()));
+        let has_windows = || self.stripes.maintenance.open().iter().any(|window| window.until.is_some());
+        if is_marked || !(has_started_jobs || has_windows()) {
+            return Ok(());
+        }
+        // Any command makes the committer follow the clock.
+        self.propose(Op::Collected { stripes: Vec::new() }).map(drop)
     }
 
     /// Checks that the metadata may grow. A leader whose disk is full continues if it is about to pass the leadership

@@ -28,6 +28,7 @@
 
 mod agent;
 mod check;
+mod clock;
 mod committer;
 mod counters;
 mod crashes;

@@ -14,9 +14,10 @@
 
 use kos_types::{Ino, Op, Result, Seq, SessionId};
 
+use crate::clock::ClockStep;
 use crate::record::{RecordReader, TrackingPeriod};
 use crate::txn::Txn;
-use crate::{MetadataRead, keys, read};
+use crate::{MetadataRead, Overlay, keys, read};
 
 /// How long a fenced mount has to recover its buffered writes and its locks, in seconds. The time starts when
 /// the leader fences the mount (cuts it off).
@@ -64,6 +65,24 @@ pub(crate) fn record_change<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) {
         let version = txn.seq().0.to_le_bytes().to_vec();
         txn.tables.put(keys::content_version(ino), version);
     }
+}
+
+pub(crate) fn move_timers<T: MetadataRead>(tables: &mut Overlay<'_, T>, step: ClockStep) -> Result<()> {
+    let moved = |period: TrackingPeriod| TrackingPeriod {
+        until: step.convert(period.until, RECLAIM_SECS.into()),
+        ..period
+    };
+    let mut state = read::state(tables)?;
+    // Without a tracking period, no fence record is of use any more.
+    let Some(period) = state.tracking else { return Ok(()) };
+    state.tracking = Some(moved(period));
+    tables.put(keys::STATE.to_vec(), state.encode());
+    for (key, value) in
+        tables.scan(&keys::fence(SessionId(0)), &keys::fence(SessionId(u64::MAX)), usize::MAX)?
+    {
+        tables.put(key, moved(TrackingPeriod::read(&mut RecordReader(&value))?).encode().to_vec());
+    }
+    Ok(())
 }
 
 /// Returns true if the file's contents have not changed since the given session was fenced. Returns false if

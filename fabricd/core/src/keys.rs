@@ -352,6 +352,9 @@ pub const DEFAULT_USER_QUOTA: &[u8] = b"Y1";
 /// The list of the machines in maintenance.
 pub const MAINTENANCE: &[u8] = b"Y2";
 
+/// A recent reading of the leader's wall clock. See [`crate::clock`].
+pub const CLOCK_MARK: &[u8] = b"Yt";
+
 /// The text of `sys/repair`.
 pub const REPAIR: &[u8] = b"Yr";
 

@@ -14,6 +14,7 @@
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
+//! - `clock` keeps stored times meaningful when the wall clock is wrong.
 //! - `placement` decides where shards belong.
 //! - `sealed_cache` decides which nodes cache sealed files.
 #![no_std]
@@ -28,6 +29,7 @@ pub mod backlog;
 mod bounded_toml;
 pub mod cache_dir;
 pub mod cache_eviction;
+pub mod clock;
 pub mod cluster;
 pub mod consistency;
 mod extents;

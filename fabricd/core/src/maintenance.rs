@@ -8,8 +8,9 @@ use alloc::vec::Vec;
 use kos_types::admin::{MAINTENANCE_SECS_MAX, NONE, REASON_BYTES_MAX};
 use kos_types::{Error, Kind, Result};
 
+use crate::clock::ClockStep;
 use crate::txn::Txn;
-use crate::{MetadataRead, keys};
+use crate::{MetadataRead, Overlay, keys};
 
 /// More than the storage nodes and job-only machines that a cluster can have.
 const WINDOWS_MAX: usize = 512;
@@ -85,14 +86,14 @@ pub(crate) fn begin<T: MetadataRead>(
         }
         None => all.push(MaintenanceWindow { machine: machine.to_owned(), since: now, until, reason }),
     }
-    store(txn, &all);
+    store(&mut txn.tables, &all);
     Ok(())
 }
 
 pub(crate) fn end<T: MetadataRead>(txn: &mut Txn<'_, T>, machine: &str) -> Result<()> {
     let mut all = open_windows(txn)?;
     all.retain(|window| window.machine != machine);
-    store(txn, &all);
+    store(&mut txn.tables, &all);
     Ok(())
 }
 
@@ -100,11 +101,24 @@ fn open_windows<T: MetadataRead>(txn: &Txn<'_, T>) -> Result<Vec<MaintenanceWind
     Ok(windows(&txn.tables)?.into_iter().filter(|window| window.is_open(txn.now.secs)).collect())
 }
 
-fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, all: &[MaintenanceWindow]) {
+pub(crate) fn move_timers<T: MetadataRead>(tables: &mut Overlay<'_, T>, step: ClockStep) -> Result<()> {
+    let mut all = windows(tables)?;
+    for window in &mut all {
+        let since = step.convert(window.since, 0);
+        if since != window.since {
+            window.since = since;
+            window.until = window.until.map(|until| step.convert(until, MAINTENANCE_SECS_MAX));
+        }
+    }
+    store(tables, &all);
+    Ok(())
+}
+
+fn store<T: MetadataRead>(tables: &mut Overlay<'_, T>, all: &[MaintenanceWindow]) {
     if all.is_empty() {
-        txn.tables.delete(keys::MAINTENANCE.to_vec());
+        tables.delete(keys::MAINTENANCE.to_vec());
     } else {
-        txn.tables.put(
+        tables.put(
             keys::MAINTENANCE.to_vec(),
             all.iter().map(MaintenanceWindow::line).collect::<String>().into_bytes(),
         );

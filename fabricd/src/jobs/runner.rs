@@ -165,13 +165,13 @@ impl RunnerState {
     }
 
     /// Moves the runner's clock forward if it has fallen behind the wall clock. That happens when the machine
-    /// was suspended or the wall clock was set forward. The correction lets scheduled jobs start on time. The
-    /// skipped time does not count as run time.
+    /// was suspended or the wall clock was set forward. The skipped time does not count as run time.
     fn follow_clock_jump(&mut self) {
         let ahead_ms = millis(crate::committer::now()).saturating_sub(self.now_ms());
         if ahead_ms >= DRIFT_MS {
             self.began_ms += ahead_ms;
             self.runs.values_mut().for_each(|assigned| assigned.run.skip(ahead_ms));
+            self.disconnected.values_mut().for_each(|disconnected| disconnected.run.skip(ahead_ms));
             self.node.schedule().skip(ahead_ms);
         }
     }
@@ -185,6 +185,12 @@ impl RunnerState {
     /// Runs one scheduling round. Returns how long the runner may sleep if nothing changes.
     pub(super) fn round(&mut self) -> Result<Duration> {
         self.follow_clock_jump();
+        // Time limits must be enforced even while the metadata cannot be written.
+        if let Err(e) =
+            self.node.keep_time(self.active.jobs.values().any(|entry| entry.job.tasks.started > 0))
+        {
+            kos_types::log!("fabricd: jobs: cannot store the time: {e}; retrying in the next round");
+        }
         for event in self.workers().take_events() {
             match event {
                 WorkerEvent::Joined(id, running) => self.on_worker_joined(id, &running),

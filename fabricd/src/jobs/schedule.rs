@@ -100,6 +100,10 @@ pub(super) enum Delay {
 }
 
 impl Delay {
+    pub(super) const fn until(job: &Job, until_ms: u64) -> Self {
+        if job.started.is_some() { Self::Retry { until_ms } } else { Self::Begin { until_ms } }
+    }
+
     fn reason(self) -> String {
         match self {
             Self::Begin { until_ms } => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kos_core::read;
+use kos_core::{clock, read};
 use kos_types::{Op, Origin, Reply, Result, lock};
 
 use crate::committer::{NodeState, now};
@@ -37,7 +37,6 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             if let Err(e) = prune(&node) {
                 kos_types::log!("fabricd: cannot delete old metadata versions: {e}; retrying in {PERIOD:?}");
             }
-            // If the clock is before 1970, nothing is collected until the clock is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
             // Choose the timestamp at which the garbage scan starts. Normally the scan resumes at the
             // timestamp saved by the previous round. All older entries are already deleted, and scanning over
@@ -46,7 +45,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             // If the clock was set back, start at zero instead, because new garbage entries may have old
             // timestamps.
             swept = if before < swept { 0 } else { swept };
-            match collect(&node, (swept, before)) {
+            match collect_due(&node, swept, before) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
                 Err(e) => kos_types::log!("fabricd: garbage collection failed: {e}; retrying in {PERIOD:?}"),
             }
@@ -89,6 +88,14 @@ fn prune_page(node: &NodeState) -> Result<bool> {
         node.propose(Op::Prune { from, max: RECORDS_MAX }).and_then(Reply::into_pruned)?
     };
     Ok(true)
+}
+
+/// Frees the stripes that lost their last reference from `swept` until `now`, and those that a wrong clock has dated in
+/// the future.
+pub(crate) fn collect_due(node: &NodeState, swept: u64, now: u64) -> Result<()> {
+    // The future comes first, because it would no longer be the future after a long collection.
+    collect(node, (clock::future_from(now), u64::MAX))?;
+    collect(node, (swept, now))
 }
 
 /// Frees the stripes that lost their last reference during a period. `when` gives the period's start

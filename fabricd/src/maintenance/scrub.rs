@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_core::{MetadataRead, keys, record};
+use kos_core::{MetadataRead, clock, keys, record};
 use kos_types::map_unordered;
 use kos_types::{Result, StripeId};
 
@@ -33,6 +33,10 @@ struct ScrubPass {
 }
 
 impl ScrubPass {
+    fn is_next_due(self, now: u64) -> bool {
+        self.next.is_none() && clock::age(self.began, now).is_none_or(|age| age >= PASS_SECS)
+    }
+
     fn encode(self) -> Vec<u8> {
         // `u64::MAX` is never allocated as a stripe id, so it can stand for `None`.
         let next = self.next.map_or(u64::MAX, |id| id.0);
@@ -61,7 +65,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         while stop.sleep(PERIOD) {
             let now = u64::try_from(now().secs).unwrap_or(0);
             let is_requested = node.scrub.swap(false, Ordering::Relaxed);
-            if is_requested || (pass.next.is_none() && now.saturating_sub(pass.began) >= PASS_SECS) {
+            if is_requested || pass.is_next_due(now) {
                 pass = ScrubPass { began: now, next: Some(StripeId(0)) };
                 is_manual = is_requested;
             }
@@ -111,6 +115,13 @@ fn run(node: &NodeState, stop: &Stop, pass: &mut ScrubPass, is_manual: bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pass_dated_in_the_future_does_not_postpone_the_next() {
+        let pass = ScrubPass { began: 100 * PASS_SECS, next: None };
+        let times = [PASS_SECS, pass.began - 1, pass.began + PASS_SECS - 1, pass.began + PASS_SECS];
+        assert_eq!(times.map(|now| pass.is_next_due(now)), [true, false, false, true]);
+    }
 
     #[test]
     fn checkpoint_round_trips_and_corruption_resets_it() {

@@ -13,6 +13,8 @@ mod admin;
 #[cfg(test)]
 mod batch_tests;
 mod cache_dirs;
+#[cfg(test)]
+mod clock_tests;
 mod cluster;
 #[cfg(test)]
 mod compaction_tests;
@@ -158,9 +160,6 @@ impl MetadataServer {
     }
 
     /// Frees all unreferenced stripes now, including the stripes of deleted snapshots.
-    ///
-    /// If the system clock was set back, a stripe's deletion time can be in the future. The background
-    /// garbage collector skips such stripes, but this method frees them too.
     ///
     /// # Errors
     /// `Io`. The background garbage collector then retries.

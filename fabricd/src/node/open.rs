@@ -183,6 +183,7 @@ impl MetadataServer {
             cache_dirs: CacheDirState::default(),
             upstreams: Upstreams::default(),
             committer: GroupCommit::new(GROUP_MAX),
+            clock_mark: Mutex::default(),
             sync: GroupSync::default(),
             ids: StripeIdAllocator::new(0),
             term: 0,

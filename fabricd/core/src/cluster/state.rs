@@ -11,6 +11,7 @@ use kos_types::{Error, Kind, NodeId, Result};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterEntry;
+use crate::clock;
 
 /// The newest cluster protocol version that this binary supports. The binary also supports the previous
 /// version.
@@ -28,6 +29,9 @@ const PREDECESSORS_MAX: usize = 16;
 /// How long the cluster waits before it automatically switches to the next protocol version, in seconds. The
 /// wait starts once all machines support that version. Until the switch, machines can still be downgraded.
 const AUTO_RAISE_SECS: u64 = 7 * 24 * 3600;
+/// The leader checks the wait every few seconds. If the switch seems overdue by more than this, a clock may be wrong.
+/// The switch cannot be undone, so the wait starts again.
+const AUTO_RAISE_OVERDUE_SECS_MAX: u64 = 24 * 3600;
 
 /// The cluster state that Raft replicates: the members, the leader, the machines that hold metadata replicas,
 /// and who may join or mount the cluster.
@@ -368,14 +372,24 @@ impl ClusterState {
     /// not support a later version.
     #[must_use]
     pub fn seconds_until_raise(&self, now: u64) -> Option<u64> {
-        self.later_since.map(|since| AUTO_RAISE_SECS.saturating_sub(now.saturating_sub(since)))
+        self.later_since.map(|since| AUTO_RAISE_SECS.saturating_sub(plausible_wait(since, now).unwrap_or(0)))
     }
 
-    /// Returns a Raft entry that raises the cluster's protocol version. Returns `None` if the automatic raise
-    /// is not due yet.
+    /// Returns the Raft entry that the countdown calls for, if any. That entry raises the cluster's protocol version
+    /// once the automatic raise is due. If the clock contradicts the countdown, the entry cancels the countdown instead.
     #[must_use]
     pub fn due_version_raise(&self, now: u64) -> Option<ClusterEntry> {
-        let is_due = self.seconds_until_raise(now) == Some(0);
-        is_due.then_some(ClusterEntry::Raise { version: self.version + 1 })
+        let Some(waited) = plausible_wait(self.later_since?, now) else {
+            // Withdraw one machine's support for the next version, which replicas of every release understand. The
+            // leader's next poll records the support again, and so starts a new countdown.
+            let (node, machine) = self.current_machines().next()?;
+            let about = MachineDetails { speaks: self.version, ..machine.about.clone() };
+            return Some(ClusterEntry::Starts { node, about, now });
+        };
+        (waited >= AUTO_RAISE_SECS).then_some(ClusterEntry::Raise { version: self.version + 1 })
     }
+}
+
+fn plausible_wait(since: u64, now: u64) -> Option<u64> {
+    clock::age(since, now).filter(|waited| *waited <= AUTO_RAISE_SECS + AUTO_RAISE_OVERDUE_SECS_MAX)
 }

@@ -39,6 +39,7 @@ pub mod signed;
 pub mod spec;
 mod state;
 mod submit;
+mod timers;
 mod tree;
 pub(crate) mod update;
 pub mod watchdog;
@@ -62,6 +63,7 @@ pub use read::{
 };
 pub(crate) use record::{decode, encode};
 pub(crate) use remove::rmdir;
+pub(crate) use timers::move_timers;
 
 pub use crate::quotas::{quotas, quotas_text};
 

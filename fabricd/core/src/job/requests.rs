@@ -8,6 +8,7 @@ use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, limits};
 use super::read;
 use super::state::put_task;
 use crate::MetadataRead;
+use crate::clock::ClockStep;
 use crate::txn::Txn;
 
 /// The task is stopped like a cancelled task, but then runs again.
@@ -15,6 +16,8 @@ const REQUEUED: &str = "it is to begin again";
 /// Like `REQUEUED`. The deadline follows, in seconds since 1970, so that a new leader keeps it.
 const MOVING: &str = "it moves by Unix time ";
 const ENTERED: &str = "it serves steps";
+/// The deadline of a move that is further away than this does not follow a step of the clock.
+const GRACE_SECS_USUAL_MAX: u64 = 24 * 3600;
 
 pub(super) fn is_requeued(task: &JobTask) -> bool {
     task.cancel && task.reason == REQUEUED || move_deadline(task).is_some()
@@ -24,6 +27,12 @@ pub(super) fn is_requeued(task: &JobTask) -> bool {
 #[must_use]
 pub fn move_deadline(task: &JobTask) -> Option<i64> {
     task.reason.strip_prefix(MOVING).filter(|_| task.cancel)?.parse().ok()
+}
+
+pub(super) fn convert_move_deadline(task: &mut JobTask, step: ClockStep) {
+    if let Some(deadline) = move_deadline(task) {
+        task.reason = format!("{MOVING}{}", step.convert(deadline, GRACE_SECS_USUAL_MAX));
+    }
 }
 
 #[must_use]

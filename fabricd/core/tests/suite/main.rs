@@ -12,6 +12,7 @@ mod auto_snapshots;
 mod backlog;
 mod cache_dirs;
 mod cache_eviction;
+mod clock;
 mod cluster;
 mod compact;
 mod consistency;

@@ -11,6 +11,7 @@ use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
 
 use super::{AttemptOutcome, RunnerState, RunningAttempt, TaskKey, attempt, id, run, stop};
+use crate::jobs::active_jobs::millis;
 use crate::jobs::agent_protocol::SITE;
 use crate::jobs::ranks::Ranks;
 use crate::jobs::schedule::{Delay, ScheduledTask};
@@ -57,6 +58,8 @@ impl RunnerState {
     /// again, if any.
     pub(super) fn schedule(&mut self) -> Result<Option<u64>> {
         let now_ms = self.now_ms();
+        // Retries and requested start times refer to the wall clock, which the runner's clock does not follow backwards.
+        let wall_ms = millis(crate::committer::now());
         let (ids, mut nodes): (Vec<_>, Vec<_>) = self.workers().views().into_iter().unzip();
         self.describe_gpus(&ids, &mut nodes);
         if !self.node.schedule().policy.isolation.is_default() {
@@ -110,16 +113,11 @@ impl RunnerState {
                 tasks.push(task(index, state, run.ran_ms));
             }
             let max = self.services.may_start(job).unwrap_or(cores as usize + QUEUE_LOOKAHEAD);
-            let (queued, at_ms) = entry.queued(now_ms, max);
-            again_ms = again_ms.into_iter().chain(at_ms).min();
+            let (queued, at_ms) = entry.queued(wall_ms, max);
+            again_ms = again_ms.into_iter().chain(at_ms.map(|at| now_ms.saturating_add(at - wall_ms))).min();
             if let Some(until_ms) = at_ms.filter(|_| queued.is_empty() && entry.job.state == JobState::Ready)
             {
-                let delay = if entry.job.started.is_some() {
-                    Delay::Retry { until_ms }
-                } else {
-                    Delay::Begin { until_ms }
-                };
-                later.insert(job, (Arc::clone(&entry.request), delay));
+                later.insert(job, (Arc::clone(&entry.request), Delay::until(&entry.job, until_ms)));
             }
             if !queued.is_empty() && JobUser::lookup(&entry.job.submitter).is_err() {
                 later.insert(job, (Arc::clone(&entry.request), Delay::Account));

@@ -117,6 +117,18 @@ fn version_rises_a_week_after_all_support_it() {
     state.apply(starts(3, 2, 2 * DAY)).expect("both versions work");
     state.apply(starts(3, 2, 3 * DAY)).expect("it starts again");
     assert_eq!(state.due_version_raise(9 * DAY - 1), None);
+    for wrong in [DAY, 900 * DAY] {
+        let mut state = state.clone();
+        assert_eq!(state.seconds_until_raise(wrong), Some(7 * DAY));
+        state.apply(state.due_version_raise(wrong).expect("the countdown is cancelled")).expect("applies");
+        assert_eq!(
+            (state.version, state.seconds_until_raise(wrong)),
+            (1, None),
+            "a wrong clock finalizes nothing"
+        );
+        state.apply(starts(1, 2, 4 * DAY)).expect("the next poll");
+        assert_eq!(state.seconds_until_raise(5 * DAY), Some(6 * DAY));
+    }
     let raise = state.due_version_raise(9 * DAY).expect("a week has passed");
     state.apply(raise).expect("all speak it");
     assert_eq!((state.version, state.due_version_raise(90 * DAY)), (2, None));
