@@ -15,6 +15,7 @@
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
 //! - `clock` keeps stored times meaningful when the wall clock is wrong.
+//! - `flapping` decides how far a machine is trusted after repeated outages.
 //! - `placement` decides where shards belong.
 //! - `sealed_cache` decides which nodes cache sealed files.
 #![no_std]
@@ -34,6 +35,7 @@ pub mod cluster;
 pub mod consistency;
 mod extents;
 pub mod fences;
+pub mod flapping;
 pub mod fragmentation;
 mod history;
 pub mod id_counters;

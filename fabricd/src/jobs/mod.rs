@@ -19,6 +19,7 @@ pub mod agent_protocol;
 pub(crate) mod changes;
 mod hardware;
 mod inputs;
+mod links;
 mod options;
 mod ranks;
 mod routes;

@@ -19,9 +19,11 @@ use kos_rpc::limits::NODES_MAX;
 use kos_types::{Error, JobId, Kind, NodeId, Result, lock};
 use serde::Serialize;
 
+use crate::clock;
 use crate::jobs::agent_lock;
 use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, PublicAddresses, Routes, Serving};
 use crate::jobs::hardware::{self, GPU_SHARING, PER_NODE, normalize_label};
+use crate::jobs::links::WorkerLinks;
 use crate::sync::change_counter::ChangeCounter;
 use crate::windows::MaintenanceWindows;
 
@@ -172,6 +174,7 @@ struct WorkerTable {
     /// workers that are not connected.
     drained: BTreeSet<String>,
     maintenance: Arc<MaintenanceWindows>,
+    links: WorkerLinks,
     events: Vec<WorkerEvent>,
 }
 
@@ -200,13 +203,15 @@ impl fmt::Debug for Workers {
 }
 
 impl WorkerTable {
-    /// Whether the worker gets no new tasks, because it or its machine is drained, in maintenance or about to stop.
+    /// Whether the worker gets no new tasks, because it or its machine is drained, in maintenance, about to stop
+    /// or flapping.
     fn is_draining(&self, worker: &Worker) -> bool {
         let node = worker.info.labels.get("node");
         self.drained.contains(&worker.info.name)
             || node.is_some_and(|node| self.drained.contains(node))
             || worker.time_until_stop().is_some()
             || self.maintenance.contains(&worker.machine())
+            || !self.links.backoff_left(&worker.info.name, clock::monotonic()).is_zero()
     }
 }
 
@@ -273,6 +278,9 @@ impl Workers {
                 Kind::TooLarge,
                 format!("the cluster already has {JOB_MACHINES_MAX} machines that only run jobs"),
             ));
+        }
+        if is_remote {
+            table.links.on_connected(&info.name, info.pid, clock::monotonic());
         }
         table.last += 1;
         let (id, name, running) = (table.last, info.name.clone(), info.running.clone());
@@ -369,8 +377,25 @@ impl Workers {
 
     /// Tells the job runner that a worker has disconnected, and when the worker was last heard from.
     pub(crate) fn disconnected(&self, id: u64, last_contact: Instant) {
-        self.table().events.push(WorkerEvent::Disconnected(id, last_contact));
+        let mut table = self.table();
+        if let Some(name) =
+            table.connected.values().find(|worker| worker.id == id).map(|it| it.info.name.clone())
+        {
+            table.links.on_disconnected(&name, clock::monotonic().saturating_sub(last_contact.elapsed()));
+        }
+        table.events.push(WorkerEvent::Disconnected(id, last_contact));
+        drop(table);
         self.jobs_changed.increase();
+    }
+
+    /// Whether the named worker has lost contact with the leader more than once recently.
+    pub(crate) fn is_flapping(&self, name: &str) -> bool {
+        self.table().links.is_flapping(name, clock::monotonic())
+    }
+
+    /// Returns how much longer the named worker gets no new tasks because of its recent outages.
+    pub(crate) fn backoff_left(&self, name: &str) -> Duration {
+        self.table().links.backoff_left(name, clock::monotonic())
     }
 
     /// Removes and returns the queued worker events, oldest first.
@@ -469,6 +494,7 @@ impl Workers {
     pub(crate) fn remove(&self, id: u64) -> Option<Worker> {
         let mut table = self.table();
         let name = table.connected.values().find(|worker| worker.id == id)?.info.name.clone();
+        table.links.on_removed(&name);
         table.connected.remove(&name)
     }
 

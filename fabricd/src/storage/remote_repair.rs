@@ -35,10 +35,10 @@ impl Stripes {
     /// Applies the rebuild delays to a node that may be unreachable. Returns the new hold if its shards have just begun to
     /// count as missing, or if the hold has changed.
     pub(crate) fn age_outage(&self, node: &RemoteNode) -> Option<RebuildHold> {
-        let silence = node.silence()?;
+        let absence = node.absence()?;
         let has_stopped = self.pool.nodes().has_announced_stop(node);
         let maintenance_left = self.maintenance.time_left(&node.client.node().name());
-        node.mark_out(self.delays.judge(&self.repair_settings(), silence, has_stopped, maintenance_left)?)
+        node.mark_out(self.delays.judge(&self.repair_settings(), absence, has_stopped, maintenance_left)?)
     }
 
     /// The shard bytes that are read and written between two syncs. A low rate limit gets small batches, so that the

@@ -30,6 +30,11 @@ const BACKOFF_RESET_SECS: i64 = 600;
 /// service.
 const SERVICE_BACKOFF_SECS_MAX: u64 = 60;
 
+/// The reason for the loss of an attempt on a machine whose link flaps. Such a loss does not count against the task.
+pub const LOST_TO_FLAPPING: &str = "its worker was lost, and keeps losing its connection";
+/// Later attempts count in any case, because the task itself may be what silences its machines.
+const EXCUSED_ATTEMPTS_MAX: u32 = 8 * limits::JOB_ATTEMPTS_MAX;
+
 /// The outcome of one run (attempt) of a task, as reported by the worker that ran it.
 pub(super) struct AttemptEnd<'a> {
     pub(super) exit: i32,
@@ -313,7 +318,7 @@ fn schedule_retry(spec: &spec::Spec, task: &mut JobTask, cause: EndCause, now: T
                 .then(|| Time { secs: now.secs + wait as i64, ..now })
         }
         EndCause::Lost => {
-            task.losses += 1;
+            task.losses += u32::from(task.reason != LOST_TO_FLAPPING || task.attempt > EXCUSED_ATTEMPTS_MAX);
             (is_long_running || spec.restart && task.losses < limits::JOB_ATTEMPTS_MAX).then_some(now)
         }
         EndCause::Preempted => Some(now),

@@ -56,6 +56,7 @@ pub use filter::JobListFilter;
 pub use image::{download_progress, find_image, missing_image_hint};
 pub use inputs::{InputFinder, NAMES_MAX, SealedInputs, describe_cached_share};
 pub use job_limits::exceeded_limit;
+pub use lifecycle::LOST_TO_FLAPPING;
 pub(crate) use read::skip_job_ids;
 pub use read::{
     active, all, is_public, job, newest_public, of_dir, policy, spec as spec_of, stored_update, task, tasks,

@@ -184,6 +184,22 @@ fn job_with_lost_worker_restarts_if_allowed() {
 }
 
 #[test]
+fn flapping_machine_does_not_use_up_attempts_unless_it_never_ends() {
+    for (options, attempts) in [("--restart=yes", 9 * limits::JOB_ATTEMPTS_MAX), ("--restart=no", 1)] {
+        let mut fs = start();
+        let id = queue_job(&mut fs, "x", options).expect("queued").id;
+        for attempt in 1..=attempts {
+            begin(&mut fs, id).expect("starts");
+            let reason = kos_core::job::LOST_TO_FLAPPING.to_owned();
+            let usage = Usage::default();
+            let lost = JobOp::End { id, task: 0, attempt, exit: 137, reason, cause: EndCause::Lost, usage };
+            let expected = if attempt < attempts { JobState::Ready } else { JobState::Lost };
+            assert_eq!(run(&mut fs, lost).map(|job| job.state), Ok(expected), "attempt {attempt}");
+        }
+    }
+}
+
+#[test]
 fn open_job_file_stays_new_if_mount_survives_restart() {
     let mut fs = start();
     let cred = Cred { uid: 0, gid: 0 };

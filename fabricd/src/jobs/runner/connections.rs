@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use kos_core::job::LOST_TO_FLAPPING;
 use kos_kernels::{Attempt, AttemptCommand};
 
 use super::{AttemptOutcome, DisconnectedAttempt, RunnerState, RunningAttempt, attempt, id, stop};
@@ -14,6 +15,12 @@ impl RunnerState {
     pub(super) fn on_worker_joined(&mut self, worker_id: u64, running: &[(Attempt, Duration)]) {
         let Some(worker) = self.workers().get(worker_id) else { return };
         let name = &worker.info.name;
+        if let secs @ 1.. = self.workers().backoff_left(name).as_millis().div_ceil(1000) {
+            self.node.events.add(
+                "worker",
+                &format!("{name} keeps losing its connection, and gets no new tasks for {secs} s"),
+            );
+        }
         for &(attempt, frozen_for) in running {
             let is_its = |run: &DisconnectedAttempt| run.worker == *name && run.run.attempt == attempt.number;
             if self.disconnected.get(&id(attempt)).is_some_and(is_its)
@@ -76,7 +83,12 @@ impl RunnerState {
         for (_, DisconnectedAttempt { run, worker, .. }) in
             self.disconnected.extract_if(.., |_, run| is_lost(run))
         {
-            self.outcomes.push_back(AttemptOutcome::Lost(attempt(&run), "its worker was lost"));
+            let why = if self.options.workers.is_flapping(&worker) {
+                LOST_TO_FLAPPING
+            } else {
+                "its worker was lost"
+            };
+            self.outcomes.push_back(AttemptOutcome::Lost(attempt(&run), why));
             *lost.entry(worker).or_default() += 1;
         }
         lost.into_iter().for_each(|(name, count)| self.log_worker_loss(&name, count));

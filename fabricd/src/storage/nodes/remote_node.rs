@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs};
 
+use kos_core::flapping::OutageHistory;
 use kos_rpc::TierTraffic;
 use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
@@ -15,6 +16,7 @@ use kos_rpc::{
 use kos_types::{Error, Kind, NodeId, Result, StripeId, crash_guard, lock};
 
 use super::state::{Liveness, NodeHealth, NodeHealthEvent};
+use crate::clock;
 use crate::status::{NodeOutage, ReplicaCondition};
 use crate::storage::rebuild_delay::RebuildHold;
 
@@ -69,6 +71,7 @@ pub(crate) struct RemoteNode {
     /// When the node last responded to a status poll. Until its first response, this is the time at which the
     /// leader started.
     pub(super) last_response: Mutex<Instant>,
+    outages: Mutex<OutageHistory>,
     /// Whether the node is known to have announced its current outage.
     pub(super) has_stopped: AtomicBool,
     /// How much longer the rebuild of the node's shards waits, as of the last poll.
@@ -126,6 +129,7 @@ impl RemoteNode {
             straggled_at: Mutex::default(),
             is_lagging: AtomicBool::new(false),
             last_response: Mutex::new(Instant::now()),
+            outages: Mutex::default(),
             has_stopped: AtomicBool::new(false),
             hold_left: Mutex::default(),
             outage: Mutex::default(),
@@ -187,8 +191,24 @@ impl RemoteNode {
         std::mem::take(&mut lock(&self.reconcile_requests))
     }
 
+    /// Returns how long an unreachable node counts as absent. If its link flaps, that includes its recent outages.
+    pub(crate) fn absence(&self) -> Option<Duration> {
+        let silence = self.silence()?;
+        Some(lock(&self.outages).absence(clock::monotonic(), silence))
+    }
+
+    /// Records a response to a poll. A node that has restarted begins a new history.
+    fn record_response(&self, status: ShardStatus) {
+        if lock(&self.status).incarnation != status.incarnation {
+            *lock(&self.outages) = OutageHistory::default();
+        } else if let Some(silence) = self.silence() {
+            lock(&self.outages).record_return(clock::monotonic(), silence);
+        }
+        *lock(&self.last_response) = Instant::now();
+    }
+
     /// Returns the time since the last response of a node that is unreachable.
-    pub(crate) fn silence(&self) -> Option<Duration> {
+    fn silence(&self) -> Option<Duration> {
         (!self.is_reachable()).then(|| lock(&self.last_response).elapsed())
     }
 
@@ -370,7 +390,7 @@ impl RemoteNode {
         let sent = self.sent.load(Ordering::Relaxed);
         match self.client.status(limit).and_then(|status| self.admit(status)) {
             Ok(status) => {
-                *lock(&self.last_response) = Instant::now();
+                self.record_response(status);
                 *lock(&self.outage) = None;
                 self.has_stopped.store(false, Ordering::Relaxed);
                 self.sent.fetch_sub(sent, Ordering::Relaxed);
@@ -570,8 +590,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn unanswered_disk_query_ends_the_requests_to_the_node() {
+    /// Returns a node that accepts connections, but never answers.
+    fn silent_node() -> (RemoteNode, TcpListener) {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = CertificateAuthority::open_or_create(dir.path()).expect("an authority");
         authority.issue_credentials(NodeId::FIRST, dir.path()).expect("credentials");
@@ -579,6 +599,25 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
         let member = MemberEntry { id: 2, addr: silent.local_addr().expect("an address"), state: None };
         let node = RemoteNode::new(&member, &identity, None, &[]).expect("a node");
+        (node, silent)
+    }
+
+    #[test]
+    fn absence_continues_after_a_return_unless_the_node_has_restarted() {
+        let (node, _listener) = silent_node();
+        let outage = Duration::from_secs(20);
+        let status = ShardStatus::default();
+        let restarted = ShardStatus { incarnation: status.incarnation + 1, ..status };
+        for (returns_with, outages) in [(status, 1), (status, 2), (restarted, 3), (status, 1)] {
+            *lock(&node.last_response) = Instant::now() - outage;
+            assert_eq!(node.absence().map(|absence| absence.as_secs() / outage.as_secs()), Some(outages));
+            node.record_response(returns_with);
+        }
+    }
+
+    #[test]
+    fn unanswered_disk_query_ends_the_requests_to_the_node() {
+        let (node, silent) = silent_node();
         lock(&node.health).on_return();
         thread::scope(|scope| {
             let listing = scope.spawn(|| node.client.list(None, 1, Duration::from_mins(1)));
