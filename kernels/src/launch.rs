@@ -39,8 +39,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// therefore counts as only one second.
 const IDLE_SECONDS_MAX: u32 = 3;
 /// After the agent's lease has expired, the launcher considers the agent stalled after this many seconds
-/// without a request. This is longer than `IDLE_SECONDS_MAX` because the agent may be searching for the
-/// cluster's leader. Each search can take up to 8 s.
+/// without a request. The tasks are frozen by then, so this can be longer than `IDLE_SECONDS_MAX`.
 const EXPIRED_IDLE_SECONDS_MAX: u32 = 10;
 const SECOND: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The exit status of a process that SIGKILL terminated.

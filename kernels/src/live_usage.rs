@@ -1,6 +1,6 @@
 //! Samples the CPU and memory usage of running attempts from `/proc`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -107,7 +107,42 @@ impl ProcStat {
     }
 }
 
+/// Finds the attempt that a process belongs to, by its ancestors and then by its session ID. The session ID is needed for
+/// orphans in a sandbox without a PID namespace: they leave the attempt's process tree, but keep the session.
+fn attempt_of(
+    pid: u32,
+    all: &HashMap<u32, ProcStat>,
+    attempts_by_pid: &HashMap<u32, Attempt>,
+) -> Option<Attempt> {
+    let ancestors = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
+    let mut candidates = ancestors.take(DEPTH_MAX).chain(all.get(&pid).map(|process| process.session));
+    candidates.find_map(|pid| attempts_by_pid.get(&pid).copied())
+}
+
+/// Whether any thread of a process sleeps uninterruptibly. Threads that exit during the scan are skipped.
+fn has_blocked_thread(pid: u32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads
+        .filter_map(|thread| kos_types::procfs::read(thread.path().join("stat")).ok())
+        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('D')))
+}
+
 impl RunningAttempts {
+    fn by_pid(&self) -> HashMap<u32, Attempt> {
+        lock(&self.0).iter().map(|(&attempt, one)| (one.pid, attempt)).collect()
+    }
+
+    /// Returns the attempts with a thread that sleeps uninterruptibly. A thread does so if it was frozen while it
+    /// waited for a mount. Like [`Self::in_use`], this function can block.
+    #[must_use]
+    pub fn blocked(&self) -> BTreeSet<Attempt> {
+        let attempts_by_pid = self.by_pid();
+        let all = ProcStat::all();
+        let blocked =
+            |&pid: &u32| attempt_of(pid, &all, &attempts_by_pid).filter(|_| has_blocked_thread(pid));
+        all.keys().filter_map(blocked).collect()
+    }
+
     pub(crate) fn started(&self, attempt: Attempt, pid: u32, gpus: Vec<u32>) {
         lock(&self.0).insert(attempt, AttemptSample { gpus, pid, sampled_at: Instant::now(), cpu_ms: 0 });
     }
@@ -122,20 +157,14 @@ impl RunningAttempts {
     /// in `exec`. Call it from a background thread.
     #[must_use]
     pub fn in_use(&self, measure_gpus: impl FnOnce() -> BTreeMap<u32, GpuSample>) -> Vec<(u64, LiveUsage)> {
-        let attempts_by_pid: HashMap<_, _> =
-            lock(&self.0).iter().map(|(&attempt, one)| (one.pid, attempt)).collect();
+        let attempts_by_pid = self.by_pid();
         if attempts_by_pid.is_empty() {
             return Vec::new();
         }
         let (all, now) = (ProcStat::all(), Instant::now());
         let mut sums = BTreeMap::<Attempt, (u64, u64)>::new();
         for (&pid, process) in &all {
-            let ancestors = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
-            // Find the attempt that this process belongs to. Check its ancestors first, and then its session
-            // ID. The session ID is needed for orphans in a sandbox without a PID namespace: they leave the
-            // attempt's process tree, but keep the session.
-            let mut candidates = ancestors.take(DEPTH_MAX).chain([process.session]);
-            if let Some(&attempt) = candidates.find_map(|pid| attempts_by_pid.get(&pid)) {
+            if let Some(attempt) = attempt_of(pid, &all, &attempts_by_pid) {
                 let (ticks, pages) = sums.entry(attempt).or_default();
                 (*ticks, *pages) = (*ticks + process.ticks, *pages + process.pages);
             }
@@ -151,7 +180,7 @@ impl RunningAttempts {
             job.mem_bytes += pages * page_size() as u64;
             (before.sampled_at, before.cpu_ms) = (now, cpu_ms);
         }
-        let mut gpus = BTreeMap::<u64, std::collections::BTreeSet<u32>>::new();
+        let mut gpus = BTreeMap::<u64, BTreeSet<u32>>::new();
         for (attempt, sample) in samples.iter().filter(|(_, sample)| !sample.gpus.is_empty()) {
             gpus.entry(attempt.job).or_default().extend(&sample.gpus);
         }
@@ -168,7 +197,33 @@ impl RunningAttempts {
 
 #[cfg(test)]
 mod tests {
+    use std::process::{Command, Stdio};
+    use std::time::Duration;
+
     use super::*;
+
+    #[test]
+    fn only_attempt_with_uninterruptible_thread_is_blocked() {
+        // A process sleeps uninterruptibly in posix_spawn(3) while its child waits to open a FIFO.
+        const SPAWN: &str = "import os, sys
+os.mkfifo(sys.argv[1])
+os.posix_spawn('/bin/true', ['true'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, sys.argv[1], os.O_RDONLY, 0)])";
+        let dir = tempfile::tempdir().expect("a directory");
+        let fifo = dir.path().join("fifo");
+        let mut sleeps = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat");
+        let mut blocks = Command::new("python3").args(["-c", SPAWN]).arg(&fifo).spawn().expect("python3");
+        let attempt = |job| Attempt { job, task: 0, number: 1 };
+        let attempts = RunningAttempts::default();
+        attempts.started(attempt(1), sleeps.id(), Vec::new());
+        attempts.started(attempt(2), blocks.id(), Vec::new());
+        let began = Instant::now();
+        while !fifo.exists() || attempts.blocked() != BTreeSet::from([attempt(2)]) {
+            assert!(began.elapsed() < Duration::from_mins(1), "{:?}", attempts.blocked());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        fs::write(&fifo, "").expect("the FIFO");
+        assert!(blocks.wait().expect("python3").success() && sleeps.wait().expect("cat").success());
+    }
 
     #[test]
     fn stat_with_parentheses_in_name_is_parsed() {

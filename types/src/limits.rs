@@ -1,5 +1,7 @@
 //! The filesystem's and scheduler's limits, with the reasons for their values.
 
+/// How long a mount's requests wait for an unreachable leader, unless the mount option `timeout` is set.
+pub const LEADER_WAIT: core::time::Duration = core::time::Duration::from_mins(10);
 /// The maximum length of a file name, as POSIX programs and the kernel's VFS expect.
 pub const NAME_BYTES_MAX: usize = 255;
 /// The maximum length of a symbolic link's target: PATH_MAX minus the terminating NUL.

@@ -1,6 +1,7 @@
 //! The agent's side of the protocol with the leader: registration, lease renewal, reports and commands.
 
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,9 @@ use kos_rpc::{AgentConnection, ConnectError};
 use kos_types::{Error, Kind, Result, detection_time};
 
 use super::{Agent, AgentEvent, AssignedAttempt, DaemonLocation, LeaderLink, MOUNT_PROBE_TIMEOUT, remote};
-use crate::agent_protocol::{AgentMessage, Json, LEASE_MARGIN, LeaderMessage, LeaderMessageResult};
+use crate::agent_protocol::{
+    AgentMessage, Json, LEASE_MARGIN, LeaderMessage, LeaderMessageResult, RENEWAL_INTERVAL,
+};
 
 /// The initial delay between attempts to connect to a local daemon.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -49,11 +52,7 @@ impl Agent {
             .filter_map(|(&attempt, assigned)| Some((attempt, assigned.shared_gpu?)))
             .collect();
         self.about.devices = Some(self.devices.status(&self.launcher.assigned_gpus()));
-        let connection = match AgentConnection::connect(
-            &self.server,
-            &Json(&self.about),
-            detection_time(HANDSHAKE_TIMEOUT),
-        ) {
+        let connection = match self.find_leader()? {
             Ok(connection) => Arc::new(connection),
             Err(ConnectError::NoServer(_) | ConnectError::Temporary(_)) => return Ok(()),
             Err(ConnectError::Permanent(e)) => return Err(e),
@@ -79,6 +78,31 @@ impl Agent {
             watches_devices: false,
         });
         Ok(())
+    }
+
+    /// Connects to the leader and sends the registration. The search can take long, and the launcher kills the tasks of
+    /// a silent agent, so the launcher keeps getting messages in the meantime.
+    fn find_leader(&self) -> Result<std::result::Result<AgentConnection, ConnectError>> {
+        let server = &self.server;
+        let hello = Json(&self.about);
+        let (sender, outcome) = mpsc::channel();
+        // The send fails only after the launcher has exited, which ends the agent.
+        let search = move || {
+            drop(sender.send(AgentConnection::connect(server, &hello, detection_time(HANDSHAKE_TIMEOUT))));
+        };
+        thread::scope(|scope| {
+            let thread = thread::Builder::new().name("connect".into()).spawn_scoped(scope, search);
+            thread.map_err(|e| Error::io("thread", &e))?;
+            loop {
+                match outcome.recv_timeout(RENEWAL_INTERVAL) {
+                    Ok(connection) => return Ok(connection),
+                    Err(RecvTimeoutError::Timeout) => self.apply_lease()?,
+                    Err(RecvTimeoutError::Disconnected) => {
+                        return Err(Error::new(Kind::Io, "the search for the leader failed"));
+                    }
+                }
+            }
+        })
     }
 
     /// Asks the leader to renew the agent's lease. Sends nothing while an earlier request is unanswered,

@@ -6,8 +6,10 @@
 //!
 //! In a cluster, tasks run only while the agent holds a *lease*, a time-limited permission from the leader.
 //! The launcher freezes the tasks when the lease expires. This works even if the agent itself is suspended.
+//! The tasks stay frozen until a leader says which of them resume.
 //!
 //! - `leader_link` exchanges messages with the leader.
+//! - `lapse` handles the time without a lease.
 //! - `colocated` supports agents that reach their daemon through a local socket.
 //! - `remote` supports agents that use the network.
 //! - `mount_probe` and `output` check the mount that jobs write to.
@@ -17,6 +19,7 @@
 mod colocated;
 mod devices;
 mod discover;
+mod lapse;
 mod leader_link;
 mod measure;
 mod mount_probe;
@@ -26,7 +29,7 @@ mod services;
 mod successor;
 mod supervisor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,7 +43,7 @@ use kos_kernels::{
     Attempt, AttemptCommand, Ended, ExecutorEvent, HardwareSettings, KERNEL, LiveUsage, NativeExecutor,
 };
 use kos_rpc::{Address, AgentConnection, Identity, first_dir};
-use kos_types::{Error, FailureTimeout, Kind, Result, detection_time};
+use kos_types::{Error, FailureTimeout, Kind, Result};
 use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
@@ -50,6 +53,7 @@ pub(crate) use supervisor::{kill, supervise};
 use colocated::ColocatedDaemon;
 use devices::{DeviceCheck, DeviceMonitor};
 use discover::MachineSlice;
+use lapse::Lapse;
 use mount_probe::MountMonitor;
 use services::ServiceProxy;
 
@@ -60,12 +64,6 @@ use crate::agent_protocol::{
 
 /// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long tasks may stay frozen before the agent kills them. Tasks are frozen when the agent's lease (its
-/// permission to run tasks) expires.
-///
-/// They cannot stay frozen forever, because they may hold resources outside kosfs. Those resources must be
-/// free when the leader runs the tasks again.
-const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// Runs the jobs that the scheduler assigns to this machine.
 #[derive(Debug, Parser)]
@@ -127,6 +125,8 @@ enum AgentEvent {
     ServicesChanged,
     /// A new sample of the resource usage of each running job.
     Usage(Vec<(u64, LiveUsage)>),
+    /// These frozen attempts are waiting for system calls that are about to time out.
+    Blocked(BTreeSet<Attempt>),
 }
 
 /// The agent's connection to the leader. `requested_at` is the time at which the agent began to connect. The
@@ -164,9 +164,8 @@ struct Agent {
     renewed: Instant,
     /// When the agent's lease expires. Zero until the first lease is granted.
     lease_expiry: Duration,
-    /// The time at which the tasks were frozen because the agent's lease had expired. It is reset to `None`
-    /// when a leader accepts the agent again.
-    lapsed: Option<Instant>,
+    /// Set from the expiry of the agent's lease until a leader accepts the agent again.
+    lapsed: Option<Lapse>,
     /// The running attempts, and the finished attempts whose results the leader has not confirmed yet.
     attempts: BTreeMap<Attempt, AssignedAttempt>,
 }
@@ -208,6 +207,8 @@ struct AssignedAttempt {
     sees_host_mounts: bool,
     ended: Option<Ended>,
     needs_gpus: bool,
+    /// True if the agent has killed the attempt, because one of its system calls was about to time out.
+    is_abandoned: bool,
     /// If the attempt uses only a fraction of a GPU, the scheduler's ID for that GPU.
     shared_gpu: Option<u32>,
     /// The total time for which this task's processes have been frozen, excluding the current freeze. If the
@@ -379,12 +380,7 @@ impl Agent {
             if self.link.is_none() {
                 self.connect()?;
             }
-            if self
-                .lapsed
-                .is_some_and(|since| self.attempts.is_empty() || since.elapsed() > detection_time(LAPSED_MAX))
-            {
-                return Err(Error::new(Kind::TimedOut, "the agent's lease has expired"));
-            }
+            self.check_lapse()?;
             self.check_mount()?;
             let rest = RENEWAL_INTERVAL.saturating_sub(self.renewed.elapsed());
             if rest.is_zero() {
@@ -409,6 +405,7 @@ impl Agent {
                     self.disconnected_since.get_or_insert_with(Instant::now);
                 }
                 Ok(AgentEvent::Launcher(ExecutorEvent::Ended(ended))) => {
+                    let ended = self.mark_if_abandoned(ended);
                     self.services.ended(ended.attempt);
                     if ended.exit != 0
                         && self.attempts.get(&ended.attempt).is_some_and(|assigned| assigned.needs_gpus)
@@ -434,13 +431,8 @@ impl Agent {
                     let assigned = self.attempts.entry(ended.attempt).or_default();
                     assigned.ended = Some(ended);
                 }
-                Ok(AgentEvent::Launcher(ExecutorEvent::Lapsed)) => {
-                    kos_types::log!("fabricd: agent: the lease has expired; this agent's jobs are paused");
-                    self.attempts
-                        .values_mut()
-                        .for_each(|assigned| assigned.record_stop(AttemptCommand::Freeze));
-                    self.lapsed.get_or_insert_with(Instant::now);
-                }
+                Ok(AgentEvent::Launcher(ExecutorEvent::Lapsed)) => self.begin_lapse(),
+                Ok(AgentEvent::Blocked(attempts)) => self.abandon(&attempts)?,
                 Ok(AgentEvent::Launcher(ExecutorEvent::Gone)) => {
                     return Err(Error::new(Kind::Io, "the launcher ended"));
                 }

@@ -86,6 +86,7 @@ fn register(workers: &Workers, connection: &AgentConnection, lease: Duration) ->
     if info.devices.is_none() {
         return Err(kos_types::version::too_old(format_args!("the job agent {}", info.name)));
     }
+    workers.record_claims(&info);
     if lease.is_zero() {
         return Err(Error::new(Kind::Busy, "this node may no longer be the leader"));
     }

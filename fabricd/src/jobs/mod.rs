@@ -17,6 +17,7 @@ pub mod agent_connection;
 pub mod agent_lock;
 pub mod agent_protocol;
 pub(crate) mod changes;
+mod claims;
 mod hardware;
 mod inputs;
 mod links;

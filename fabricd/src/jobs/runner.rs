@@ -43,6 +43,9 @@ use rank_failures::RankFailure;
 /// that, plus the time that Linux takes to end the processes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_POLL: Duration = Duration::from_millis(5);
+/// A new leader normally accepts agents within this time. Any further delay is added to the time that agents have
+/// for reconnecting, because they could not register during that delay.
+const USUAL_TAKEOVER: Duration = Duration::from_secs(2);
 /// If the wall clock gets this far ahead of the runner's monotonic clock, the runner treats the difference as
 /// a clock jump.
 const DRIFT_MS: u64 = 1000;
@@ -97,6 +100,9 @@ pub(super) struct RunnerState {
     services: ServiceManager,
     runs: BTreeMap<TaskKey, RunningAttempt>,
     disconnected: BTreeMap<TaskKey, DisconnectedAttempt>,
+    /// The replaced attempts that workers with GPUs have been told to kill, each with the worker's ID. Such a worker
+    /// gets no tasks until the attempt has ended, because the attempt may still occupy a GPU.
+    replaced: BTreeMap<Attempt, u64>,
     /// The results that still have to be recorded in the metadata, oldest first.
     outcomes: VecDeque<AttemptOutcome>,
     rank_failures: BTreeMap<JobId, RankFailure>,
@@ -125,7 +131,7 @@ impl RunnerState {
                 // The attempt's run time counts from its original start, not from this leader's start.
                 let run = run((job, task.index), millis(task.started), entry);
                 let run = ActiveAttempt { attempt: task.attempt, ..run };
-                let since = options.began;
+                let since = options.began + options.began.elapsed().saturating_sub(USUAL_TAKEOVER);
                 let until = since + takeover_wait(NodeId::from_name(&task.node).is_some());
                 disconnected.insert(
                     (job, task.index),
@@ -146,6 +152,7 @@ impl RunnerState {
             services,
             runs,
             disconnected,
+            replaced: BTreeMap::new(),
             outcomes: over,
             rank_failures: BTreeMap::new(),
             moves: moves::Moves::default(),
@@ -194,7 +201,10 @@ impl RunnerState {
         for event in self.workers().take_events() {
             match event {
                 WorkerEvent::Joined(id, running) => self.on_worker_joined(id, &running),
-                WorkerEvent::Event(id, ExecutorEvent::Ended(ended)) => self.on_attempt_ended(id, ended),
+                WorkerEvent::Event(id, ExecutorEvent::Ended(ended)) => {
+                    self.replaced.remove(&ended.attempt);
+                    self.on_attempt_ended(id, ended);
+                }
                 WorkerEvent::Event(id, ExecutorEvent::Gone) => self.on_worker_exited(id),
                 WorkerEvent::Switching(id) => self.on_worker_switching(id),
                 // Nothing to do: an agent whose lease has expired registers again by itself.
@@ -203,6 +213,7 @@ impl RunnerState {
                 WorkerEvent::Devices(id, old, new) => self.log_gpu_changes(id, &old, &new),
             }
         }
+        self.replaced.retain(|_, worker| self.options.workers.get(*worker).is_some());
         let poll_ms = self.expire_disconnected();
         self.release_rank_failures();
         self.record_outcomes()?;

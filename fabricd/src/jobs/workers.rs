@@ -22,6 +22,7 @@ use serde::Serialize;
 use crate::clock;
 use crate::jobs::agent_lock;
 use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, PublicAddresses, Routes, Serving};
+use crate::jobs::claims::Claims;
 use crate::jobs::hardware::{self, GPU_SHARING, PER_NODE, normalize_label};
 use crate::jobs::links::WorkerLinks;
 use crate::sync::change_counter::ChangeCounter;
@@ -176,6 +177,7 @@ struct WorkerTable {
     maintenance: Arc<MaintenanceWindows>,
     links: WorkerLinks,
     events: Vec<WorkerEvent>,
+    claims: Claims,
 }
 
 /// The leader's registry of workers.
@@ -306,6 +308,17 @@ impl Workers {
         drop(table);
         self.jobs_changed.increase();
         Ok(id)
+    }
+
+    /// Records the attempts of an agent that is trying to register, whether or not it will be accepted.
+    pub(crate) fn record_claims(&self, info: &AgentInfo) {
+        let attempts = info.running.iter().map(|&(attempt, _)| attempt);
+        self.table().claims.record(&info.name, attempts, Instant::now());
+    }
+
+    /// Whether the named agent has recently tried to register with this attempt.
+    pub(crate) fn is_claimed(&self, name: &str, attempt: Attempt) -> bool {
+        self.table().claims.contains(name, attempt, Instant::now())
     }
 
     /// Queues an event from worker `id` for the job runner.

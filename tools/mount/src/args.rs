@@ -21,7 +21,7 @@ pub(crate) const HELP: &str = include_str!("help.txt");
 /// The data directory that holds the machine's certificate, unless `state=` overrides it.
 const DEFAULT_DATA_DIR: &str = "/var/lib/kosfs";
 /// How long requests wait for an unreachable daemon, unless `timeout=` overrides it.
-const REQUEST_TIMEOUT: Duration = Duration::from_mins(10);
+const REQUEST_TIMEOUT: Duration = kos_types::limits::LEADER_WAIT;
 /// How long the mount command waits for its first connection by default. It is short because the command may
 /// delay the boot.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,6 +1,7 @@
 //! Tracks which attempts are still alive when workers connect, disconnect and exit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kos_core::job::LOST_TO_FLAPPING;
@@ -45,6 +46,9 @@ impl RunnerState {
                 stop(&worker, attempt, how);
             } else {
                 stop(&worker, attempt, AttemptCommand::Force);
+                if !worker.info.machine.gpus.is_empty() {
+                    self.replaced.insert(attempt, worker_id);
+                }
             }
         }
         // Handle the attempts that are assigned to this agent but missing from its report.
@@ -61,7 +65,7 @@ impl RunnerState {
     /// Marks the attempts of disconnected workers as lost once they can no longer be running:
     ///
     /// - If the worker has a lock file on this machine, its attempts are lost when that file is unlocked.
-    /// - For any other worker, they are lost when the worker's lease expires.
+    /// - For any other worker, they are lost when the worker's lease has expired, unless it is trying to register.
     ///
     /// If a lock file is still locked, returns the time at which to check again.
     pub(super) fn expire_disconnected(&mut self) -> Option<u64> {
@@ -71,7 +75,11 @@ impl RunnerState {
             .into_iter()
             .filter_map(|name| Some((name.clone(), self.workers().is_alive(&name)?)))
             .collect();
-        self.mark_lost(|run| locks.get(&run.worker).map_or(run.until <= now, |is_held| !is_held));
+        let workers = Arc::clone(&self.options.workers);
+        let is_silent = |run: &DisconnectedAttempt| {
+            run.until <= now && !workers.is_claimed(&run.worker, attempt(&run.run))
+        };
+        self.mark_lost(|run| locks.get(&run.worker).map_or_else(|| is_silent(run), |is_held| !is_held));
         let waited =
             self.disconnected.values().filter(|run| locks.contains_key(&run.worker)).map(|run| run.since);
         let waited_ms = waited.map(|since| now.saturating_duration_since(since).as_millis()).min()?;

@@ -62,6 +62,9 @@ impl RunnerState {
         let wall_ms = millis(crate::committer::now());
         let (ids, mut nodes): (Vec<_>, Vec<_>) = self.workers().views().into_iter().unzip();
         self.describe_gpus(&ids, &mut nodes);
+        for (id, node) in ids.iter().zip(&mut nodes) {
+            node.draining |= self.replaced.values().any(|worker| worker == id);
+        }
         if !self.node.schedule().policy.isolation.is_default() {
             // An agent of the previous release would ignore these settings. It upgrades itself once it is idle.
             nodes.iter_mut().for_each(|node| node.draining |= !node.labels.iter().any(|label| label == SITE));

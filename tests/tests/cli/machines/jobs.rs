@@ -158,6 +158,26 @@ fn jobs_survive_leader_outage_longer_than_their_lease() {
     machines.iter().rev().for_each(Machine::shut_down);
 }
 
+/// An outage that is several times as long as any lease or timeout of an agent.
+const LONG_OUTAGE: Duration = Duration::from_secs(35);
+
+#[test]
+fn jobs_resume_after_long_leader_outage() {
+    let (machines, _switch) = cluster(2);
+    let first = &machines[0];
+    let names = ["node-1", "node-2"];
+    for name in names {
+        first.submit_ticker(name, &format!("--on=node={name} --cpus=1 --restart=no"));
+        wait_for("the job to start", || first.attempt_start(name, true).is_some());
+    }
+    pause_node(first, LONG_OUTAGE.as_secs());
+    for name in names {
+        first.expect(&["touch", &format!("/kos/mem/{name}-ends")]);
+        assert_eq!(first.job_file(name, "wait"), "0\n", "{}", first.job_file(name, "status"));
+    }
+    machines.iter().rev().for_each(Machine::shut_down);
+}
+
 /// A job command that only consumes CPU time.
 const SPIN: &str = "exec nice sha1sum /dev/zero";
 
@@ -213,15 +233,22 @@ fn partitioned_job_pauses_before_rescheduling_and_suspension_persists() {
     });
     wait_for("the new attempt to run", || !first.spinner_is_paused());
 
-    // A task is killed if its agent cannot reach a leader for too long.
+    // A task stays frozen while its agent finds no leader, and is killed once the leader says that it was replaced.
     first.kos(&["cancel", "spins"]);
     first.submit_job("waits", "--on=node=node-2 --network=yes", SPIN);
     wait_for("the job to start", || second.spinner().is_some());
     cable("down");
-    wait_for("its end", || second.spinner().is_none());
+    wait_for("its pause", || second.spinner_is_paused());
+    let (frozen, paused_ticks) = second.spinner().expect("its process");
+    thread::sleep(LONG_OUTAGE);
+    assert_eq!(second.spinner(), Some((frozen, paused_ticks)));
     cable("up");
+    wait_for("its end", || {
+        let old = second.spinner().filter(|(pid, _)| *pid == frozen);
+        old.inspect(|(_, ticks)| assert!(*ticks <= paused_ticks + 2)).is_none()
+    });
 
-    // A task is also killed if its agent hangs.
+    // A task is killed if its agent hangs.
     wait_for("its next attempt", || second.spinner().is_some());
     let agent = second.processes_with_option(&["--agent"])[0];
     kill_process(agent, Signal::STOP).expect("a signal");
