@@ -36,6 +36,7 @@ mod operators;
 mod parallel;
 mod pause;
 pub mod probe;
+pub mod progress;
 mod queries;
 mod settings;
 pub mod supervisor;

@@ -59,6 +59,9 @@ impl CallTimer {
         let (took, counts) = (began.elapsed(), &COUNTS[call as usize]);
         counts.buckets[Histogram::bucket(took)].fetch_add(1, Ordering::Relaxed);
         counts.sum_ns.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
+        if succeeded {
+            crate::progress::record_call();
+        }
         if succeeded && bytes > 0 {
             counts.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }

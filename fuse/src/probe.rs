@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+use crate::progress::{Progress, ProgressWatch};
+
 /// The value of `argv[1]` that marks a process as a probe's child process. A program that starts probes must
 /// check for this value at startup, and then call [`outcome`].
 pub const MODE: &str = "probe";
@@ -118,12 +120,14 @@ pub fn fsync(dir: &Path, limit: Duration, tick: impl FnMut(Duration)) -> io::Res
     wait(MountProbe::spawn(dir, Some(FSYNC))?, limit, tick)
 }
 
-/// Like [`fsync`], but leaves any error about lost writes for the next `kos sync` to report.
+/// Like [`fsync`], but leaves any error about lost writes for the next `kos sync` to report. `limit` counts from the
+/// last stripe that the mount has written.
 ///
 /// # Errors
 /// Fails if the child cannot be started, read or killed.
 pub fn flush(dir: &Path, limit: Duration) -> io::Result<ProbeOutcome> {
-    wait(MountProbe::spawn(dir, Some(FLUSH))?, limit, |_waited| ())
+    let mut progress = ProgressWatch::new(dir, Progress::Flushing);
+    wait_until(MountProbe::spawn(dir, Some(FLUSH))?, || progress.stalled_for() >= limit)
 }
 
 /// Returns whether the mount at `dir` confirms within `limit` that it has nothing to flush.
@@ -134,18 +138,27 @@ pub fn is_clean(dir: &Path, limit: Duration) -> io::Result<bool> {
     Ok(wait(MountProbe::spawn(dir, Some(CLEAN))?, limit, |_waited| ())? == ProbeOutcome::Fuse)
 }
 
-fn wait(mut probe: MountProbe, limit: Duration, mut tick: impl FnMut(Duration)) -> io::Result<ProbeOutcome> {
+fn wait(probe: MountProbe, limit: Duration, mut tick: impl FnMut(Duration)) -> io::Result<ProbeOutcome> {
     let start = Instant::now();
+    wait_until(probe, || {
+        let is_overdue = start.elapsed() >= limit;
+        if !is_overdue {
+            tick(start.elapsed());
+        }
+        is_overdue
+    })
+}
+
+fn wait_until(mut probe: MountProbe, mut is_overdue: impl FnMut() -> bool) -> io::Result<ProbeOutcome> {
     loop {
         if let Some(answer) = probe.outcome()? {
             return Ok(answer);
         }
-        if start.elapsed() >= limit {
+        if is_overdue() {
             // Do not wait for the killed child, which cannot exit while the mount hangs.
             probe.0.kill()?;
             return Ok(ProbeOutcome::TimedOut);
         }
-        tick(start.elapsed());
         std::thread::sleep(POLL);
     }
 }

@@ -6,12 +6,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_fuse::probe::{MountProbe, ProbeOutcome};
+use kos_fuse::progress::{Progress, ProgressWatch};
 use kos_types::{Error, Kind, Result};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// The interval between periodic probes of the mount.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// A mount counts as hung if it leaves a probe unanswered for this long while the leader is reachable.
+/// A mount counts as hung if it neither answers a probe nor makes other progress for this long while the leader is
+/// reachable. The probe alone proves nothing, because the kernel queues it behind the requests of programs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of consecutive failed probes after which the mount counts as broken. A single failure may be
 /// caused by a failover.
@@ -29,7 +31,7 @@ type MountIdentity = (u32, u64);
 
 pub(super) struct MountMonitor {
     dir: PathBuf,
-    pending: Option<(MountProbe, Instant)>,
+    pending: Option<(MountProbe, ProgressWatch)>,
     /// The time of the last successful probe.
     last_success: Option<Instant>,
     errors: u32,
@@ -84,7 +86,7 @@ impl MountMonitor {
         if self.last_success.is_some_and(|answered| answered.elapsed() < FRESH) {
             Ok(())
         } else {
-            self.probe(limit)
+            self.probe_anew(limit)
         }
     }
 
@@ -93,10 +95,19 @@ impl MountMonitor {
     /// # Errors
     /// If the mount on which the job started is dead or has been replaced.
     pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
+        self.probe_anew(limit)?;
+        let other =
+            || Error::new(Kind::Io, format!("{} was remounted while jobs were using it", self.dir.display()));
+        (self.identity() == self.jobs_mount).then_some(()).ok_or_else(other)
+    }
+
+    /// Like [`Self::probe`], but waits only for a new probe. Waiting for the same probe once for each job would delay
+    /// the renewal of the agent's lease.
+    fn probe_anew(&mut self, limit: Duration) -> Result<()> {
         if self.pending.is_some() {
             // An earlier probe is still pending, so check it without waiting.
             //
-            // - If that probe has finished, its result may be from before the job ended. The code below then
+            // - If that probe has finished, its result may be outdated. The code below then
             //   starts a new probe.
             // - If that probe is still blocked, no new probe is needed. The mount must be alive, because a
             //   dead mount fails all requests at once.
@@ -105,9 +116,7 @@ impl MountMonitor {
         if self.pending.is_none() {
             self.probe(limit)?;
         }
-        let other =
-            || Error::new(Kind::Io, format!("{} was remounted while jobs were using it", self.dir.display()));
-        (self.identity() == self.jobs_mount).then_some(()).ok_or_else(other)
+        Ok(())
     }
 
     /// Reads the mount's identity from the kernel, without sending a FUSE request.
@@ -125,17 +134,17 @@ impl MountMonitor {
     /// leader is unreachable, because even a healthy mount blocks during that time.
     pub(super) fn reset_failures(&mut self) {
         self.errors = 0;
-        self.pending.iter_mut().for_each(|(_, since)| *since = Instant::now());
+        self.pending.iter_mut().for_each(|(_, progress)| progress.reset());
     }
 
     /// Starts a probe if none is pending, and returns its result if that is ready.
     fn poll(&mut self) -> io::Result<Option<ProbeOutcome>> {
-        let (mut question, since) = match self.pending.take() {
+        let (mut question, progress) = match self.pending.take() {
             Some(asked) => asked,
-            None => (MountProbe::start(&self.dir)?, Instant::now()),
+            None => (MountProbe::start(&self.dir)?, ProgressWatch::new(&self.dir, Progress::Any)),
         };
         let answer = question.outcome()?;
-        self.pending = answer.is_none().then_some((question, since));
+        self.pending = answer.is_none().then_some((question, progress));
         Ok(answer)
     }
 
@@ -151,7 +160,8 @@ impl MountMonitor {
             Some(_) => self.errors += 1,
             None => {}
         }
-        let is_hung = self.pending.as_ref().is_some_and(|(_, since)| since.elapsed() > HANG_TIMEOUT);
+        let is_hung =
+            self.pending.as_mut().is_some_and(|(_, progress)| progress.stalled_for() > HANG_TIMEOUT);
         if self.errors < ERRORS_MAX && !is_hung {
             return Ok(false);
         }

@@ -12,8 +12,8 @@ use rustix::io::Errno;
 
 use crate::agent_protocol::{EXIT_LOST, OUTPUT_LOST};
 
-/// How long the agent waits for the mount to commit its buffered writes. This is longer than any request from
-/// the mount can take, provided that the leader is reachable.
+/// How long the agent waits for a flush that writes no stripe. This is longer than any request from the mount can take,
+/// provided that the leader is reachable.
 const FLUSH_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// The mounts through which a task may have written, and that nobody else flushes for it.

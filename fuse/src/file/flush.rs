@@ -306,7 +306,7 @@ fn write_stripes<F: Fabric>(
         deadline.check(TIMEOUT_MESSAGE)?;
         let is_large = data.len() >= WINDOWED_BYTES_MIN;
         let _turn = is_large.then(|| window.enter(deadline, TIMEOUT_MESSAGE)).transpose()?;
-        fabric.write_stripe(policy, data)
+        fabric.write_stripe(policy, data).inspect(|_| crate::progress::record_stripe())
     };
     let numbered: Vec<_> = packed.iter().enumerate().collect();
     let mut ids = kos_types::map_unordered(&numbered, Sizing::local().flush_threads, |&(at, packed)| {

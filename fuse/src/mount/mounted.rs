@@ -128,6 +128,15 @@ impl MountRecall {
 }
 
 impl Mounted {
+    /// Reports the mount's [progress](crate::progress) to other processes until this process exits.
+    ///
+    /// # Errors
+    /// `Io` if the thread cannot be started.
+    pub fn publish_progress(&self) -> Result<()> {
+        let published = self.connection.map_or(Ok(()), crate::progress::publish);
+        published.map_err(|e| Error::io("cannot report the mount's progress to job agents", &e))
+    }
+
     /// Returns a handle with which the daemon empties this mount's caches when another mount joins.
     #[must_use]
     pub fn recall(&self) -> MountRecall {

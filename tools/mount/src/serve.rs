@@ -235,6 +235,7 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
         Arc::clone(&control),
         mounted.set_control(),
     );
+    mounted.publish_progress().unwrap_or_else(|e| kos_types::log!("mount.kosfs: {e}"));
     let _reports = report::start(Arc::clone(client));
     let _history = history::start(Arc::clone(client));
     let stopped = loop {

@@ -178,6 +178,40 @@ fn jobs_resume_after_long_leader_outage() {
     machines.iter().rev().for_each(Machine::shut_down);
 }
 
+/// A script that syncs 80 MB from 400 threads at once. At 20 Mbit/s, any later request waits in the kernel's queue for
+/// longer than the agent waits for a hung mount.
+const SYNC_MANY: &str = "
+import concurrent.futures, os, threading
+barrier = threading.Barrier(400)
+def save(number):
+    file = os.open(f'/kos/mem/{number}', os.O_WRONLY | os.O_CREAT)
+    os.write(file, os.urandom(200_000))
+    barrier.wait()
+    os.fsync(file)
+list(concurrent.futures.ThreadPoolExecutor(400).map(save, range(400)))
+";
+
+#[test]
+fn jobs_survive_busy_mount_but_not_hung_mount() {
+    let (machines, _switch) = cluster(2);
+    let first = &machines[0];
+    let second = &machines[1];
+    first.submit_job("sleeps", "--on=node=node-2 --restart=no", "touch /kos/mem/begun; sleep 1000");
+    wait_for("the job to start", || first.run(&["test", "-e", "/kos/mem/begun"]).0 == Some(0));
+    let is_running = || first.job_file("sleeps", "status").contains("state = \"running\"");
+    second.expect(&["sh", "-c", "tc qdisc add dev eth0 root tbf rate 20mbit burst 64k latency 50ms"]);
+    second.expect(&["python3", "-c", SYNC_MANY]);
+    assert!(is_running(), "{}", first.job_file("sleeps", "status"));
+
+    let mounts = second.processes_with_option(&["--serve"]);
+    assert!(!mounts.is_empty());
+    let signal_mounts = |signal| mounts.iter().for_each(|pid| kill_process(*pid, signal).expect("a signal"));
+    signal_mounts(Signal::STOP);
+    wait_for("the job's end", || !is_running());
+    signal_mounts(Signal::CONT);
+    machines.iter().rev().for_each(Machine::shut_down);
+}
+
 /// A job command that only consumes CPU time.
 const SPIN: &str = "exec nice sha1sum /dev/zero";
 
