@@ -147,6 +147,7 @@ impl Launcher {
         let (requests, mut events) = (io::stdin(), io::stdout().lock());
         let (mut input, mut idle_seconds) = (Vec::new(), 0);
         loop {
+            self.sandboxes.adjust_shared_limit();
             let mut fds =
                 vec![PollFd::new(&requests, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
             fds.push(self.sandboxes.mounts());
@@ -180,6 +181,9 @@ impl Launcher {
             while let Some(at) = self.running.iter().position(|job| is_readable(job.process.pidfd.as_fd())) {
                 let job = self.running.swap_remove(at);
                 send_event(&mut events, &LauncherEvent::Ended(self.finish(&job)?))?;
+                if job.task.mem_bytes.is_some() {
+                    self.sandboxes.expire_shared_limit();
+                }
                 self.sandboxes.release(job.process);
             }
             if has_requests {
@@ -305,6 +309,8 @@ impl Launcher {
         usage.mem_bytes = mem_bytes.unwrap_or(usage.mem_bytes);
         if let Some(bytes) = task.mem_bytes.filter(|_| was_oom) {
             (exit, reason) = (KILLED, format!("used more than its {} of memory", usage::format_size(bytes)));
+        } else if was_oom && exit != 0 {
+            reason = "its machine ran out of memory for jobs without `mem`".to_owned();
         }
         let lasted_ms = u64::try_from(job.began.elapsed().as_millis()).ok();
         Ok(Ended { attempt: task.attempt, exit, reason, usage, lasted_ms })

@@ -42,6 +42,7 @@ mod root;
 mod seccomp;
 mod session;
 mod slurm_commands;
+mod spare_memory;
 mod spares;
 mod users;
 mod write_scope;
@@ -327,6 +328,16 @@ impl SandboxFactory {
             }
             self.spares.push(SpareSandbox { kind: kind.clone(), process, task_writer });
         }
+    }
+
+    /// Adjusts the memory limit that the tasks without `mem` share. Call this at least once a second.
+    pub(crate) fn adjust_shared_limit(&mut self) {
+        self.groups.adjust_shared_limit();
+    }
+
+    /// Makes the next call of [`Self::adjust_shared_limit`] measure the memory again.
+    pub(crate) const fn expire_shared_limit(&mut self) {
+        self.groups.expire_shared_limit();
     }
 
     /// Releases a sandbox whose processes have all exited, and returns its network namespace to the pool.

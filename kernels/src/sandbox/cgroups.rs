@@ -16,6 +16,7 @@ use kos_types::procfs;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{FlockOperation, flock, getxattr};
 
+use super::spare_memory::MemoryFiles;
 use super::with_context;
 use crate::Task;
 
@@ -38,6 +39,8 @@ const ROUNDS: usize = 100;
 const PERIOD_US: u64 = 100_000;
 /// How long to wait for a dead launcher's cgroups to become empty. Their processes normally die immediately.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which the memory limit of the tasks without `mem` is adjusted.
+const SHARED_LIMIT_PERIOD: Duration = Duration::from_secs(1);
 
 /// A cgroup's directory in one hierarchy.
 #[derive(Debug, Clone)]
@@ -55,6 +58,12 @@ struct CgroupDir {
 #[derive(Debug, Default)]
 pub(super) struct LauncherCgroups {
     dirs: Vec<CgroupDir>,
+    /// The parent of the tasks without `mem`, in the hierarchy that has the memory controller. It is a sibling of the
+    /// launcher's cgroup, because cgroup v1 would otherwise report its lack of memory to the other tasks too.
+    shared: Option<CgroupDir>,
+    shared_limit_set_at: Option<Instant>,
+    /// Whether the last attempt to set that limit has failed.
+    is_shared_limit_failing: bool,
     /// The number of job cgroups created so far, which is used to name them.
     created: u64,
 }
@@ -100,7 +109,38 @@ impl LauncherCgroups {
                 Err(_) => own.extend(first),
             }
         }
-        Ok(Self { dirs: own, created: 0 })
+        let shared = own.iter().find(|dir| dir.controllers.contains(&"memory")).and_then(|dir| {
+            let hierarchy = hierarchies
+                .iter()
+                .find(|at| at.is_unified == dir.is_unified && dir.path.starts_with(&at.mount))?;
+            let created = hierarchy.create_launcher_cgroup(dir.path.parent()?);
+            created
+                .inspect_err(|e| kos_types::log!("kos-kernels: jobs without `mem` get no memory limit: {e}"))
+                .ok()
+        });
+        Ok(Self { dirs: own, shared, shared_limit_set_at: None, is_shared_limit_failing: false, created: 0 })
+    }
+
+    /// Adjusts the memory limit of the tasks without `mem`, if that is due.
+    pub(super) fn adjust_shared_limit(&mut self) {
+        let is_due = self.shared_limit_set_at.is_none_or(|at| at.elapsed() >= SHARED_LIMIT_PERIOD);
+        let Some(shared) = self.shared.as_ref().filter(|_| is_due) else { return };
+        let files = if shared.is_unified { MemoryFiles::V2 } else { MemoryFiles::V1 };
+        let limit = files.shared_limit(&shared.path);
+        let written = limit.and_then(|bytes| write(&shared.path, files.limit, &bytes.to_string()));
+        // The previous limit stays in force after an error.
+        if let Err(e) = &written
+            && !self.is_shared_limit_failing
+        {
+            kos_types::log!("kos-kernels: cannot adjust the memory limit of jobs without `mem`: {e}");
+        }
+        self.is_shared_limit_failing = written.is_err();
+        self.shared_limit_set_at = Some(Instant::now());
+    }
+
+    /// Makes the next adjustment due at once, because a task with its own limit has freed its memory.
+    pub(super) const fn expire_shared_limit(&mut self) {
+        self.shared_limit_set_at = None;
     }
 
     /// Returns the controllers that are not available to the launcher.
@@ -118,7 +158,9 @@ impl LauncherCgroups {
         let name = self.created.to_string();
         let mut group = JobCgroup { dirs: Vec::new(), oom_event: None };
         for own in &self.dirs {
-            let dir = CgroupDir { path: own.path.join(&name), ..own.clone() };
+            let is_shared = task.mem_bytes.is_none() && own.controllers.contains(&"memory");
+            let parent = self.shared.as_ref().filter(|_| is_shared).unwrap_or(own);
+            let dir = CgroupDir { path: parent.path.join(&name), ..parent.clone() };
             let settings = dir.settings(task);
             // Skip a v1 hierarchy if the task sets no limit in it. The memory hierarchy is never skipped,
             // because it also measures peak usage.
@@ -144,7 +186,7 @@ impl LauncherCgroups {
 
 impl Drop for LauncherCgroups {
     fn drop(&mut self) {
-        for dir in &self.dirs {
+        for dir in self.dirs.iter().chain(&self.shared) {
             sweep(&dir.path, Instant::now());
         }
     }

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use kos_kernels::{Executor, ExecutorEvent, NativeExecutor, Sandbox};
+use kos_kernels::{Executor, ExecutorEvent, NativeExecutor, Sandbox, Task};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::conformance;
@@ -111,6 +111,67 @@ fn a_killed_launcher_leaves_neither_processes_nor_groups() {
     let next = new_fixture();
     assert_eq!(next.run(&next.script("true")).exit, 0);
     assert_eq!(groups(launcher), "");
+}
+
+/// A cgroup with a memory limit, which stands for a small machine.
+struct SmallMachine {
+    group: PathBuf,
+    peak_file: &'static str,
+}
+
+impl SmallMachine {
+    const BYTES: u64 = 512 << 20;
+
+    fn new() -> Self {
+        let own = read("/proc/self/cgroup".as_ref());
+        let v1 = own.lines().find_map(|line| line.split_once(":memory:/"));
+        let parent = v1.map_or_else(String::new, |(_, path)| format!("memory/{path}"));
+        let group = Path::new("/sys/fs/cgroup").join(parent).join(format!("kos-test-{}", std::process::id()));
+        fs::create_dir(&group).expect("a cgroup");
+        let limit_file = if v1.is_some() { "memory.limit_in_bytes" } else { "memory.max" };
+        fs::write(group.join(limit_file), Self::BYTES.to_string()).expect("a limit");
+        if v1.is_none() {
+            // Without delegation, the launcher would create its cgroups outside this one.
+            rustix::fs::setxattr(&group, "user.delegate", b"1", rustix::fs::XattrFlags::empty())
+                .expect("delegation");
+        }
+        Self { group, peak_file: if v1.is_some() { "memory.max_usage_in_bytes" } else { "memory.peak" } }
+    }
+
+    fn fixture(&self) -> ExecutorFixture {
+        let enter = format!("echo $$ > {}/cgroup.procs && exec \"$0\" \"$@\"", self.group.display());
+        let program = example("launcher");
+        let before = ["-c", &enter, program.to_str().expect("text")];
+        ExecutorFixture::new(|dirs, report| native("/bin/sh".as_ref(), &before, dirs, report))
+    }
+}
+
+impl Drop for SmallMachine {
+    fn drop(&mut self) {
+        let removed = Command::new("find").arg(&self.group).args(["-type", "d", "-delete"]).status();
+        assert!(removed.expect("find").success() || std::thread::panicking());
+    }
+}
+
+#[test]
+fn task_without_mem_is_killed_before_memory_runs_out() {
+    let machine = SmallMachine::new();
+    let fixture = machine.fixture();
+    let neighbours = [None, Some(64 << 20)].map(|mem_bytes| {
+        let task = Task { mem_bytes, ..fixture.script("touch begun; until [ -e go ]; do sleep 0.1; done") };
+        fixture.start(&task);
+        wait_for("begin", || task.cwd.join("begun").exists());
+        task
+    });
+    let leak = "kept = []\nwhile True: kept.append(bytearray(b'x') * 1_000_000)";
+    let ended = fixture.run(&fixture.task(&["/usr/bin/python3", "-c", leak]));
+    let peak: u64 = read(&machine.group.join(machine.peak_file)).trim().parse().expect("bytes");
+    assert!(peak < SmallMachine::BYTES - (64 << 20), "{peak}");
+    assert_eq!((ended.exit, &*ended.reason), (137, "its machine ran out of memory for jobs without `mem`"));
+    for task in neighbours {
+        fs::write(task.cwd.join("go"), "").expect("go");
+        assert_eq!(fixture.end(&task).exit, 0);
+    }
 }
 
 /// Starts a launcher in its own PID namespace, like a container that shares the host's cgroups.
