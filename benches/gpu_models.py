@@ -79,7 +79,9 @@ class Benchmark:
     def run(self, *words: str | Path) -> None:
         subprocess.run([self.kos, *words], check=True, stdout=subprocess.DEVNULL, timeout=WAIT_SECONDS_MAX)
 
-    def load(self, what: str, loader: Callable[[], Mapping[str, Any]], prepare: Callable[[], object] = gc.collect) -> None:
+    def load(
+        self, what: str, loader: Callable[[], Mapping[str, Any]], prepare: Callable[[], object] = gc.collect
+    ) -> None:
         times = []
         for _ in range(ROUNDS):
             gc.collect()
@@ -169,7 +171,8 @@ class Benchmark:
             return lambda: response.upload_completion.result()
 
         def kosfs(directory: Path) -> Callable[[], object]:
-            return gpu.save(self.state, directory / "model.safetensors").result
+            saving = gpu.save(self.state, directory / "model.safetensors")
+            return lambda: saving.result()
 
         self.save("save", kosfs, self.mount / "mem")
         torch.cuda.empty_cache()

@@ -459,7 +459,8 @@ def from_pretrained(
     config, options = transformers.AutoConfig.from_pretrained(directory, return_unused_kwargs=True, **options)
     options.pop("name_or_path", None)
     model_class = model_class or getattr(transformers, (config.architectures or [""])[0], None)
-    if not (isinstance(model_class, type) and issubclass(model_class, transformers.PreTrainedModel)):
+    is_model = isinstance(model_class, type) and issubclass(model_class, transformers.PreTrainedModel)
+    if not is_model:
         raise ValueError(f"{directory}: set model_class to the class of one architecture, such as LlamaForCausalLM")
     if model_class.can_generate() and (directory / "generation_config.json").is_file():
         options.setdefault("generation_config", transformers.GenerationConfig.from_pretrained(directory))

@@ -51,7 +51,7 @@ def expect(scene: Scene, machine: int, command: str, what: str) -> None:
 
 @contextlib.contextmanager
 def bystanders(scene: Scene) -> Iterator[None]:
-    """Runs an idle job on every machine, and holds a lock on the victim. Neither may suffer from other programs' load."""
+    """Runs an idle job on every machine, and holds a lock on the victim. Neither may suffer from the load."""
     machines, victim, other = scene.machines, scene.victim, scene.others()[0]
     must(machines, victim, f"mkdir {BUSY} && rm -f /tmp/held /tmp/release")
     submit = "kos submit --restart no --on host=$(hostname) -- sleep 3000"
@@ -107,7 +107,8 @@ def limit_disks(machines: Machines, rate: int) -> None:
         number = Path(f"{machines.root(machine)}{STATE}").stat().st_dev
         device = f"{os.major(number)}:{os.minor(number)}"
         if "blkio" in groups:
-            Path(f"/sys/fs/cgroup/blkio{groups['blkio']}/blkio.throttle.write_bps_device").write_text(f"{device} {rate}")
+            group = Path(f"/sys/fs/cgroup/blkio{groups['blkio']}")
+            (group / "blkio.throttle.write_bps_device").write_text(f"{device} {rate}")
         else:
             Path(f"/sys/fs/cgroup{groups['']}/io.max").write_text(f"{device} wbps={rate or 'max'}")
 
