@@ -470,7 +470,13 @@ def from_pretrained(
     with mock.patch("transformers.modeling_utils.caching_allocator_warmup"):
         model = model_class.from_pretrained(None, config=config, state_dict=weights, device_map=place, **options)
     model.name_or_path = model.config.name_or_path = str(directory)
-    return model if private else model.requires_grad_(False)
+    if private:
+        return model
+    for module in model.modules():
+        if getattr(module, "track_running_stats", False):  # In training mode, even a forward pass changes these.
+            for name, statistic in list(module.named_buffers(recurse=False)):
+                setattr(module, name, statistic.clone())
+    return model.requires_grad_(False)
 
 
 def plan_file(state: Mapping[str, Any], metadata: Mapping[str, str]) -> tuple[bytes, dict[str, int], int]:
@@ -568,6 +574,8 @@ def start_storing(connection: Connection, memory: PrivateMemory | HostMemory, si
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with open(temporary, "xb") as file:
+            with contextlib.suppress(FileNotFoundError):  # A private checkpoint stays private when it is replaced.
+                os.fchmod(file.fileno(), path.stat().st_mode & 0o777)
             request = f"store {place} {size} {temporary.name} {path.name}/"
             connection.send(request, file.fileno(), directory, memory.descriptor)
         connection.receive()

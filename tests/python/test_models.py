@@ -103,6 +103,15 @@ class ModelTest(GpuCase):
         self.assertFalse(torch.equal(model.lm_head.weight, gpu.from_pretrained(self.dir).lm_head.weight))
         self.check()
 
+    def test_shared_model_in_training_mode_updates_its_own_statistics(self) -> None:
+        config = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[8], depths=[1], layer_type="basic")
+        transformers.ResNetModel(config).save_pretrained(self.dir)
+        self.seal_all()
+        model = gpu.from_pretrained(self.dir).train()
+        model(torch.ones(2, 3, 16, 16, device=DEVICE))
+        name = "embedder.embedder.normalization.num_batches_tracked"
+        self.assertEqual((model.state_dict()[name].item(), gpu.tensors(self.dir)[name].item()), (1, 0))
+
     def test_options_reach_the_model_and_its_configuration(self) -> None:
         self.store(transformers.LlamaConfig(**SIZES))
         model = gpu.from_pretrained(self.dir, dtype=torch.float32, attn_implementation="eager", use_cache=False)
@@ -185,6 +194,12 @@ class SaveTest(GpuCase):
         path = self.dir / "latest.safetensors"
         futures = [gpu.save({"x": torch.zeros(size, device=DEVICE)}, path) for size in (1 << 24, 5, 4, 3, 2, 1)]
         self.assertEqual([future.result(60) for future in futures], [None] * 6)
+        self.assert_stored(path, {"x": torch.zeros(1)})
+
+    def test_checkpoint_keeps_the_mode_of_the_file_that_it_replaces(self) -> None:
+        (path := self.dir / "private.safetensors").touch(0o600)
+        gpu.save({"x": torch.zeros(1, device=DEVICE)}, path).result(60)
+        self.assertEqual(path.stat().st_mode & 0o777, 0o600)
         self.assert_stored(path, {"x": torch.zeros(1)})
 
     def test_checkpoint_appears_whole_after_its_program_is_killed(self) -> None:
