@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::slice;
 
 use cudarc::driver::sys::CUresult::{self, *};
-use cudarc::driver::sys::{CU_MEMHOSTREGISTER_READ_ONLY, CUdevice_attribute, CUfunction_attribute};
+use cudarc::driver::sys::{
+    CU_MEMHOSTREGISTER_PORTABLE, CU_MEMHOSTREGISTER_READ_ONLY, CUdevice_attribute, CUfunction_attribute,
+};
 
 use crate::compiler::MAGIC;
 use crate::device::{self, Kernel, SimulatedGpu, StreamOperation};
@@ -342,7 +344,10 @@ extern "C" fn cuMemFree_v2(memory: u64) -> CUresult {
 #[unsafe(no_mangle)]
 extern "C" fn cuMemHostRegister_v2(host: *mut c_void, _bytes: usize, flags: c_uint) -> CUresult {
     api_call("cuMemHostRegister_v2", |device| {
-        assert!(flags & !CU_MEMHOSTREGISTER_READ_ONLY == 0, "unsupported value");
+        assert!(
+            flags & !(CU_MEMHOSTREGISTER_PORTABLE | CU_MEMHOSTREGISTER_READ_ONLY) == 0,
+            "unsupported value"
+        );
         if device.refused < setting("refused").unwrap_or(0) {
             device.refused += 1;
             return CUDA_ERROR_NOT_SUPPORTED;
