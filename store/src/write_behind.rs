@@ -17,6 +17,8 @@ use crate::{Location, fault, lock, segment};
 const BACKLOG_MIN: u64 = 8 << 20;
 /// The background thread writes this fraction of the allowed backlog at a time. Other I/O waits only for that part.
 const BATCHES_PER_BACKLOG: u64 = 8;
+/// A larger batch would take too long if a fast disk became slow.
+const BATCH_BYTES_MAX: u64 = 16 << 20;
 /// The longest delay of one append. It is below the shortest timeout for storing a shard on a node, so that a busy disk
 /// is not mistaken for a hung one. Mounts react to the delay by sending fewer stripes at once.
 const PAUSE_MAX: Duration = Duration::from_millis(900);
@@ -24,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(900);
 /// then be able to proceed without it.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The measurement of a disk's rate covers about this much of the time that the disk was busy.
-const RATE_PERIOD: Duration = Duration::from_secs(4);
+const RATE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The appends that have not reached the disk, and the disk's rate.
 #[derive(Debug)]
@@ -50,8 +52,12 @@ impl Backlog {
         ((bytes as f64 / time.as_secs_f64().max(1.0)) as u64).max(BACKLOG_MIN)
     }
 
+    fn batch_bytes(&self) -> u64 {
+        (self.limit() / BATCHES_PER_BACKLOG).min(BATCH_BYTES_MAX)
+    }
+
     fn has_batch(&self) -> bool {
-        self.bytes >= self.limit() / BATCHES_PER_BACKLOG
+        self.bytes >= self.batch_bytes()
     }
 
     fn must_wait(&self, now: Instant) -> bool {
@@ -74,7 +80,7 @@ impl Backlog {
         let first = if self.has_batch() { self.waiting.pop_front() } else { None };
         self.batch_began = first.map(|_| now);
         let (_, Location { segment, mut offset, len }) = first?;
-        let (mut end, mut bytes, wanted) = (offset + len, len, self.limit() / BATCHES_PER_BACKLOG);
+        let (mut end, mut bytes, wanted) = (offset + len, len, self.batch_bytes());
         while let Some((_, next)) =
             self.waiting.pop_front_if(|(_, next)| bytes < wanted && next.segment == segment)
         {
@@ -86,8 +92,9 @@ impl Backlog {
 
     fn end_batch(&mut self, bytes: u64, took: Duration) {
         self.bytes -= bytes;
-        let (bytes, time) = (self.written.0 + bytes, self.written.1 + took);
-        self.written = if time > RATE_PERIOD { (bytes / 2, time / 2) } else { (bytes, time) };
+        let weight = (1.0 - took.div_duration_f64(RATE_PERIOD)).max(0.0);
+        self.written =
+            ((self.written.0 as f64 * weight) as u64 + bytes, self.written.1.mul_f64(weight) + took);
     }
 }
 
@@ -174,9 +181,9 @@ mod tests {
         let mut backlog = Backlog::new();
         write_at(&mut backlog, 2000);
         assert!((1990..=2010).contains(&(backlog.limit() / MIB)), "{}", backlog.limit());
-        (0..3).for_each(|_| write_at(&mut backlog, 100));
-        assert!((99..=105).contains(&(backlog.limit() / MIB)), "{}", backlog.limit());
-        (0..3).for_each(|_| write_at(&mut backlog, 1));
+        write_at(&mut backlog, 100);
+        assert!((100..=115).contains(&(backlog.limit() / MIB)), "{}", backlog.limit());
+        write_at(&mut backlog, 4);
         assert_eq!(backlog.limit(), BACKLOG_MIN);
     }
 

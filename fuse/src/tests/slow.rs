@@ -87,7 +87,8 @@ fn waiting_for_concurrent_flush_times_out() {
         fs.forget(file, 1);
         fs.files.reap();
         model.delay_millis.store(0, Ordering::Relaxed);
-        assert!(slow.join().expect("joins").is_err(), "the file is gone");
+        slow.join().expect("joins").expect("the data of a deleted file is discarded");
+        assert_eq!(kind(model.attr(file)), Kind::Stale);
     });
     fs.flush_all(None).expect("nothing is left to flush");
     assert_eq!((model.orphans().len(), model.reserved.load(Ordering::Relaxed)), (0, 0));

@@ -24,8 +24,10 @@ pub(super) struct BuiltinKernel {
     name: String,
     pub(super) parameters: Vec<Parameter>,
     pub(super) run: fn(&KernelArguments) -> Result<(), KernelError>,
-    pub(super) for_gpu: Option<fn(&KernelArguments) -> Result<GpuVersion, KernelError>>,
+    pub(super) for_gpu: Option<ForGpu>,
 }
+
+type ForGpu = fn(&KernelArguments) -> Result<GpuVersion, KernelError>;
 
 /// The CUDA version of a built-in kernel, with the launch dimensions for the given arguments.
 pub(super) struct GpuVersion {

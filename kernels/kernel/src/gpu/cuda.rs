@@ -130,10 +130,8 @@ impl LoadedKernel {
         } else {
             let mut bytes = 0;
             // SAFETY: the function's module is never unloaded, and the driver writes one integer.
-            check(
-                "shared memory",
-                unsafe { sys::cuFuncGetAttribute(&raw mut bytes, limit, self.function) }.result(),
-            )?;
+            let got = unsafe { sys::cuFuncGetAttribute(&raw mut bytes, limit, self.function) };
+            check("shared memory", got.result())?;
             bytes.cast_unsigned()
         };
         Ok(())
