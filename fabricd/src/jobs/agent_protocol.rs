@@ -85,12 +85,10 @@ pub fn lease(is_remote: bool, lease_remaining: Duration) -> Duration {
 /// Returns how long a new leader waits for an agent to reconnect. After the wait, the leader reassigns the
 /// agent's tasks. The wait counts from the new leader's start.
 ///
-/// Pass `is_remote = false` for an agent on the previous leader's machine. A shorter wait is enough for such
-/// an agent. It may run tasks for at most `COLOCATED_GRACE` after the previous leader's leadership lease has
-/// expired.
+/// The wait is the same for all agents, because the new leader does not know which of them were remote.
 #[must_use]
-pub fn takeover_wait(is_remote: bool) -> Duration {
-    detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_GRACE })
+pub fn takeover_wait() -> Duration {
+    detection_time(REMOTE_LEASE)
 }
 
 /// A wrapper that sends a message as a JSON string inside the connection's binary encoding.
@@ -401,16 +399,12 @@ mod tests {
     #[test]
     fn no_lease_outlives_the_wait_of_the_next_leader() {
         for lease_remaining in [1, 500, 3000, 9000].map(Duration::from_millis) {
-            // A new leader must wait at least as long as a remote agent's full lease. The lease may have been
-            // renewed just before the new leader started, whichever machine that leader is on.
-            assert!(lease(true, lease_remaining) <= takeover_wait(true));
-            // Check an agent on the leader's machine. Its lease must expire before a new leader reassigns its
-            // tasks. Another machine can become the leader only after `lease_remaining` has elapsed, and then
-            // waits for `takeover_wait`. The lease must therefore fit within the sum of the two.
-            //
-            // A new leader on the same machine does not rely on this timing. It checks the agent's lock file
-            // instead.
-            assert!(lease(false, lease_remaining) <= lease_remaining + takeover_wait(false));
+            // The lease may have been renewed just before the new leader started.
+            assert!(
+                [true, false]
+                    .into_iter()
+                    .all(|is_remote| lease(is_remote, lease_remaining) <= takeover_wait())
+            );
         }
         assert_eq!([true, false].map(|is_remote| lease(is_remote, Duration::ZERO)), [Duration::ZERO; 2]);
     }

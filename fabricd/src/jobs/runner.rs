@@ -27,7 +27,7 @@ use kos_core::job;
 use kos_core::job::plan::{ActiveAttempt, AttemptAction};
 use kos_core::job::sched::SchedulingPolicy;
 use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent};
-use kos_types::{Job, JobId, JobOp, JobState, Kind, NodeId, Op, Reply, Result, limits};
+use kos_types::{Job, JobId, JobOp, JobState, Kind, Op, Reply, Result, limits};
 
 use super::active_jobs::{ActiveJob, ActiveJobs, millis, or_default};
 use super::inputs::InputLocator;
@@ -132,7 +132,7 @@ impl RunnerState {
                 let run = run((job, task.index), millis(task.started), entry);
                 let run = ActiveAttempt { attempt: task.attempt, ..run };
                 let since = options.began + options.began.elapsed().saturating_sub(USUAL_TAKEOVER);
-                let until = since + takeover_wait(NodeId::from_name(&task.node).is_some());
+                let until = since + takeover_wait();
                 disconnected.insert(
                     (job, task.index),
                     DisconnectedAttempt { run, worker: task.node, since, until, is_inherited: true },
