@@ -1,6 +1,6 @@
 //! Handles partial network partitions. If the leader cannot reach some machine, it looks for a
 //! better-connected replica and transfers the leadership to it. That replica must reach all machines that the
-//! leader reaches, and at least one more. The leader also has the voters probe each other, for the health report.
+//! leader reaches, and at least one more. The leader also has the voters probe each other with large frames.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -75,6 +75,10 @@ impl ReplicaInner {
 
     pub(crate) fn link_problem(&self) -> Option<String> {
         lock(&self.links).results.problem()
+    }
+
+    pub(crate) fn has_faulty_link(&self) -> bool {
+        lock(&self.links).results.culprit() == Some(self.node_id)
     }
 
     pub(crate) fn forget_links(&self) {

@@ -560,17 +560,20 @@ impl ReplicaInner {
         self.step_leader_locked(&mut state, LeaderEvent::Tick);
     }
 
-    /// Transfers the leadership if no follower accepts changes, although their machines are `answering`.
+    /// Transfers the leadership if this machine's link carries heartbeats to the `answering` machines, but no data.
     fn check_isolation(&self, term: u64, answering: &BTreeSet<NodeId>) {
+        let has_faulty_link = self.has_faulty_link();
         let mut state = lock(&self.state);
         let leader = state.leader_of(term).filter(|leader| leader.lease_remaining(now()) > 0);
-        let Some(successor) = leader.and_then(|leader| leader.successor_if_isolated(now(), answering)) else {
+        let Some(successor) =
+            leader.and_then(|leader| leader.successor_if_isolated(now(), answering, has_faulty_link))
+        else {
             return;
         };
         self.step_leader_locked(&mut state, LeaderEvent::BetterConnected(successor));
         drop(state);
         kos_types::log!(
-            "kos-replication: no follower accepts changes from this machine, so the leadership moves to {}",
+            "kos-replication: this machine cannot send data to its followers, so the leadership moves to {}",
             successor.name()
         );
     }

@@ -1,5 +1,5 @@
-//! Tracks which Raft voters cannot reach each other. The leader reaches them all, so programs do not notice such a
-//! fault, but it can prevent an election.
+//! Tracks which Raft voters cannot reach each other. Such a fault can prevent an election, or cut programs off from a
+//! leader whose heartbeats still arrive.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -31,14 +31,21 @@ impl Reachability {
         self.failures = failures;
     }
 
-    /// Describes the broken links, and names the machine at fault if they all share one.
+    fn broken(&self) -> impl Iterator<Item = &[NodeId; 2]> {
+        self.failures.iter().filter(|(_, count)| **count >= FAILED_ROUNDS_MAX).map(|(pair, _)| pair)
+    }
+
+    /// Returns the machine at fault, if several links are broken and they all share one machine.
+    #[must_use]
+    pub fn culprit(&self) -> Option<NodeId> {
+        self.broken().nth(1)?.iter().copied().find(|node| self.broken().all(|pair| pair.contains(node)))
+    }
+
+    /// Describes the broken links.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let broken =
-            || self.failures.iter().filter(|(_, count)| **count >= FAILED_ROUNDS_MAX).map(|(pair, _)| pair);
-        let [first, second] = *broken().next()?;
-        let is_in_all = |node: &NodeId| broken().count() > 1 && broken().all(|pair| pair.contains(node));
-        let link = match [first, second].into_iter().find(is_in_all) {
+        let [first, second] = *self.broken().next()?;
+        let link = match self.culprit() {
             Some(node) => format!("{} cannot exchange large frames with the other machines", node.name()),
             None => format!("{} and {} cannot exchange large frames", first.name(), second.name()),
         };

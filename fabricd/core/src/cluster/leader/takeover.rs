@@ -59,9 +59,15 @@ impl LeaderStateMachine {
     }
 
     /// Returns the follower that should lead if this leader can replicate to none of its followers, although at least
-    /// two of them are `answering` heartbeats. The fault is then most likely in the leader's own link.
+    /// two of them are `answering` heartbeats. The fault is then most likely in the leader's own link. Probes may also
+    /// have shown that directly, which `has_faulty_link` says.
     #[must_use]
-    pub fn successor_if_isolated(&self, now: u64, answering: &BTreeSet<NodeId>) -> Option<NodeId> {
+    pub fn successor_if_isolated(
+        &self,
+        now: u64,
+        answering: &BTreeSet<NodeId>,
+        has_faulty_link: bool,
+    ) -> Option<NodeId> {
         let timeout = self.failure_timeout.scale(ISOLATION_TIMEOUT);
         let followers = || self.in_sync.intersection(answering).filter(|node| **node != self.local_node);
         let is_silent = |node| {
@@ -70,7 +76,7 @@ impl LeaderStateMachine {
                 !peer.is_resyncing && peer.pending_for(now, ReplicationChannel::Changes) > timeout
             })
         };
-        let is_isolated = followers().count() >= 2 && followers().all(is_silent);
+        let is_isolated = followers().count() >= 2 && (has_faulty_link || followers().all(is_silent));
         followers().next().copied().filter(|_| is_isolated)
     }
 

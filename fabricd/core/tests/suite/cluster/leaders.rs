@@ -257,7 +257,7 @@ impl ClusterSim {
         let voters = roles::voters(&disk.cluster_state, &self.raft.voters, &answering, &leader.stopping());
         let term = leader.term();
         let successor =
-            leader.successor_if_isolated(own, &answering).filter(|_| leader.lease_remaining(own) > 0);
+            leader.successor_if_isolated(own, &answering, false).filter(|_| leader.lease_remaining(own) > 0);
         if replicas != disk.cluster_state.copies {
             self.propose(m, Proposal::Entry(ClusterEntry::Copies { term, nodes: replicas }));
         }
