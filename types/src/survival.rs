@@ -1,7 +1,10 @@
 //! Decides how Linux treats the processes of kosfs when memory runs out, and when they crash. Child processes inherit
-//! both settings, so each job resets them.
+//! the score and the filter for core dumps, so each job resets them.
 
 use std::{fs, io};
+
+use rustix::io::Errno;
+use rustix::mm::{MlockAllFlags, mlockall};
 
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 /// Linux kills a process with this score only after almost all others.
@@ -17,7 +20,15 @@ fn oom_score() -> io::Result<i32> {
 
 /// Protects this process from the out-of-memory killer, and keeps its memory out of core dumps. A dump would allocate
 /// all shared buffers, and store file data and keys outside an encrypted data directory.
+///
+/// Call this early, because it also locks the pages of the present mappings, as they are used. Before Linux kills a
+/// process for lack of memory, it evicts the code of all programs, and a daemon would then stall until its leases expire.
 pub fn protect_daemon() {
+    match mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT) {
+        // Only a privileged process may lock that much.
+        Ok(()) | Err(Errno::NOMEM | Errno::PERM) => {}
+        Err(e) => crate::log!("cannot lock the program's code in memory: {e}"),
+    }
     let lower =
         |score| if score > DAEMON_SCORE { fs::write(OOM_SCORE, DAEMON_SCORE.to_string()) } else { Ok(()) };
     for (file, written) in
