@@ -219,7 +219,7 @@ impl LeaseTable {
         message: ToClient,
     ) {
         let deadline = self.recall_deadline(now, session).saturating_add(self.drop_time(session, ino));
-        let deadline_max = deadline.saturating_add(RECALL_EXTENSIONS * self.limits.recall);
+        let deadline_max = deadline.saturating_add(self.limits.recall.saturating_mul(RECALL_EXTENSIONS));
         let recall =
             OutstandingRecall { session, deadline, deadline_max, message: message.clone(), ino, order: id };
         self.recalls.insert(id, recall);

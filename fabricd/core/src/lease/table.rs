@@ -440,7 +440,8 @@ impl LeaseTable {
             .entry(session)
             .and_modify(|entry| entry.flush_steps = entry.flush_steps.saturating_sub(1));
         for recall in self.recalls.values_mut().filter(|recall| recall.session == session) {
-            recall.deadline = recall.deadline.max(recall.deadline_max.min(now + self.limits.recall));
+            recall.deadline =
+                recall.deadline.max(recall.deadline_max.min(now.saturating_add(self.limits.recall)));
         }
     }
 
