@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use kos_core::clock::{ClockReading, ClockUpdate};
+use kos_core::clock::ClockReading;
 use kos_core::cluster::roles::{self, Handicap};
+use kos_core::timers::ClockUpdate;
 use kos_core::upstream::LinkRecord;
 use kos_core::visibility;
 use kos_core::{MetadataRead, Overlay, backlog, keys, read, truncation};
@@ -268,7 +269,7 @@ impl NodeState {
         if marked.is_some_and(|marked| marked.covers(now)) {
             return Ok(());
         }
-        let update = kos_core::clock::follow(&*self.db, marked, now).unwrap_or_else(|e| {
+        let update = kos_core::timers::follow(&*self.db, marked, now).unwrap_or_else(|e| {
             // One damaged record must not stop every command.
             kos_types::log!("fabricd: cannot adjust timers to the clock: {e}; they may end early or late");
             ClockUpdate::mark_only(now)

@@ -64,6 +64,14 @@ pub fn expose_job() -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #[test]
+    fn daemon_of_root_locks_its_code() {
+        super::protect_daemon();
+        let status = std::fs::read_to_string("/proc/self/status").expect("the status");
+        let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:")).expect("a line");
+        assert_ne!(locked.trim(), "0 kB");
+    }
+
+    #[test]
     fn job_is_killed_before_the_daemon_and_never_protected() {
         assert_eq!([-1000, -900, 0, 500].map(super::job_score), [0, 0, 900, 1000]);
     }

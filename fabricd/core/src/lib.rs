@@ -14,7 +14,7 @@
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
-//! - `clock` keeps stored times meaningful when the wall clock is wrong.
+//! - `clock` and `timers` keep stored times meaningful when the wall clock is wrong.
 //! - `flapping` decides how far a machine is trusted after repeated outages.
 //! - `placement` decides where shards belong.
 //! - `sealed_cache` decides which nodes cache sealed files.
@@ -61,6 +61,7 @@ mod session;
 pub mod settings;
 mod snapshot_usage;
 mod snapshot_view;
+pub mod timers;
 pub mod tree_removal;
 pub mod truncation;
 mod txn;

@@ -20,7 +20,7 @@ fn maintenance_keeps_its_time_left_under_a_leader_with_a_later_clock() {
     // Make the records look as if the previous leader's clock had been eight hours behind.
     let now = clock::read();
     let behind = kos_core::clock::ClockReading { wall_secs: now.wall_secs - 8 * HOUR, ..now };
-    let update = kos_core::clock::follow(&*server.state.db, Some(now), behind).expect("reads");
+    let update = kos_core::timers::follow(&*server.state.db, Some(now), behind).expect("reads");
     server.state.db.write(update.changes).expect("writes");
     assert!(!maintenance::windows(&*server.state.db).expect("reads")[0].is_open(now.wall_secs));
     drop(server);

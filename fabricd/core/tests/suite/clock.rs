@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kos_core::clock::{self, ClockReading};
+use kos_core::clock::ClockReading;
 use kos_core::job::requests::move_deadline;
 use kos_core::job::{exceeded_limit, job, spec_of, task};
 use kos_core::{maintenance, read};
@@ -21,7 +21,7 @@ const fn reading(wall_secs: i64, uptime_secs: u64) -> ClockReading {
 }
 
 fn follow(fs: &mut Fs, marked: Option<ClockReading>, now: ClockReading) {
-    let update = clock::follow(&fs.tables, marked, now).expect("reads");
+    let update = kos_core::timers::follow(&fs.tables, marked, now).expect("reads");
     fs.tables.write(update.changes);
     fs.clock = now.wall_secs;
 }
