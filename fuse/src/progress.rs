@@ -89,6 +89,7 @@ pub struct ProgressWatch {
     query: Option<UnixStream>,
     queried_at: Instant,
     count: Option<u64>,
+    answered_at: Instant,
     progressed_at: Instant,
 }
 
@@ -103,20 +104,35 @@ impl ProgressWatch {
 
     fn of_connection(connection: Option<u32>, kind: Progress) -> Self {
         let now = Instant::now();
-        Self { connection, kind, query: None, queried_at: now, count: None, progressed_at: now }
+        Self {
+            connection,
+            kind,
+            query: None,
+            queried_at: now,
+            count: None,
+            answered_at: now,
+            progressed_at: now,
+        }
     }
 
     /// Counts the present moment as progress.
     pub fn reset(&mut self) {
-        self.progressed_at = Instant::now();
+        (self.answered_at, self.progressed_at) = (Instant::now(), Instant::now());
+    }
+
+    /// Returns the time since the mount's process last answered a query of [`Self::stalled_for`].
+    #[must_use]
+    pub fn silent_for(&self) -> Duration {
+        self.answered_at.elapsed()
     }
 
     /// Returns the time since the last progress, or since the start of the watch. Call this about once a second.
     pub fn stalled_for(&mut self) -> Duration {
-        if let Some(count) = self.receive()
-            && self.count.replace(count).is_some_and(|previous| previous != count)
-        {
-            self.reset();
+        if let Some(count) = self.receive() {
+            self.answered_at = Instant::now();
+            if self.count.replace(count).is_some_and(|previous| previous != count) {
+                self.reset();
+            }
         }
         if self.query.is_none() && self.queried_at.elapsed() >= QUERY_INTERVAL {
             self.queried_at = Instant::now();
@@ -185,7 +201,7 @@ mod tests {
             watch.stalled_for();
             listener.accept().and_then(|(mut watcher, _)| watcher.write_all(&[7; 16])).expect("an answer");
         }
-        assert!(watch.count.is_some());
+        assert!(watch.count.is_some() && watch.answered_at > began);
         assert_eq!(watch.progressed_at, began);
     }
 }

@@ -70,7 +70,8 @@ def bystanders(scene: Scene) -> Iterator[None]:
         finally:
             (machines.tree(victim) / "tmp/release").touch()
     expect(scene, other, are_running, "an idle job has ended")
-    must(machines, other, f"kos cancel {' '.join(jobs)} && rm -r {BUSY}")
+    expect(scene, other, f"kos cancel {' '.join(jobs)}", "the idle jobs cannot be cancelled")
+    must(machines, other, f"rm -r {BUSY}")
 
 
 def checkpoints(scene: Scene, writers: list[int], mebibytes: int) -> None:

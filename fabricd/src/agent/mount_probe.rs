@@ -12,9 +12,12 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// The interval between periodic probes of the mount.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// A mount counts as hung if it neither answers a probe nor makes other progress for this long while the leader is
+/// A mount counts as hung if it answers neither a probe nor a query about its progress for this long, while the leader is
 /// reachable. The probe alone proves nothing, because the kernel queues it behind the requests of programs.
-const HANG_TIMEOUT: Duration = Duration::from_secs(15);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A mount that answers queries may be waiting for busy disks. It counts as hung only if it makes no progress for longer
+/// than its requests wait.
+const STALL_TIMEOUT: Duration = Duration::from_secs(150);
 /// The number of consecutive failed probes after which the mount counts as broken. A single failure may be
 /// caused by a failover.
 const ERRORS_MAX: u32 = 2;
@@ -160,8 +163,9 @@ impl MountMonitor {
             Some(_) => self.errors += 1,
             None => {}
         }
-        let is_hung =
-            self.pending.as_mut().is_some_and(|(_, progress)| progress.stalled_for() > HANG_TIMEOUT);
+        let is_hung = self.pending.as_mut().is_some_and(|(_, progress)| {
+            progress.stalled_for() > STALL_TIMEOUT || progress.silent_for() > SILENCE_TIMEOUT
+        });
         if self.errors < ERRORS_MAX && !is_hung {
             return Ok(false);
         }
