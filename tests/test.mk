@@ -88,8 +88,9 @@ SERIAL_STEPS := rust topology fuser uring stress fuzz debian-kernel unpatched-ke
 
 step.chaos-1 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8
 step.chaos-2 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults full,flicker,down,drain,upgrade,clone,flip-bits
+step.chaos-3 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults busy-link,busy-threads,small-frames,split-followers,flapping
 step.administration-cases = $(ADMINISTRATION) --cases
-CHAOS_STEPS := chaos-1 chaos-2 administration-cases administration
+CHAOS_STEPS := chaos-1 chaos-2 chaos-3 administration-cases administration
 
 step.suites = tests/suites/run.sh --skip stress
 step.upstream = $(MACHINES) tests/upstream/run.py
