@@ -574,7 +574,7 @@ def start_storing(connection: Connection, memory: PrivateMemory | HostMemory, si
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with open(temporary, "xb") as file:
-            with contextlib.suppress(FileNotFoundError):  # A private checkpoint stays private when it is replaced.
+            if os.path.exists(path):  # A private checkpoint stays private when it is replaced.
                 os.fchmod(file.fileno(), path.stat().st_mode & 0o777)
             request = f"store {place} {size} {temporary.name} {path.name}/"
             connection.send(request, file.fileno(), directory, memory.descriptor)

@@ -264,12 +264,18 @@ impl LeaseServer {
         lock(&self.shared.state).table.postpone_expiry(self.shared.now(), session, epoch);
     }
 
-    /// Runs a step of a mount's flush. The mount's recalls do not expire during the step, and their timers restart
-    /// afterwards. See [`LeaseTable::begin_flush_step`].
-    pub fn run_flush_step<T>(&self, session: SessionId, step: impl FnOnce() -> T) -> T {
-        lock(&self.shared.state).table.begin_flush_step(session);
-        let result = step();
-        lock(&self.shared.state).table.end_flush_step(self.shared.now(), session);
+    /// Runs a mount's request that waits for storage, so that the wait does not count against the mount's recalls. See
+    /// [`LeaseTable::end_storage_wait`].
+    pub fn wait_for_storage<T>(
+        &self,
+        session: SessionId,
+        stores_stripe: bool,
+        request: impl FnOnce() -> T,
+    ) -> T {
+        let began = self.shared.now();
+        lock(&self.shared.state).table.begin_storage_wait(began, session);
+        let result = request();
+        lock(&self.shared.state).table.end_storage_wait(self.shared.now(), session, began, stores_stripe);
         result
     }
 
@@ -544,8 +550,8 @@ mod tests {
     }
 
     /// Returns the second in which the leader fences a mount that renews its session but never answers a flush request.
-    /// Each of `steps` holds the seconds in which a step of a flush begins and ends.
-    fn fenced_after(steps: &[(u64, u64)]) -> Option<u64> {
+    /// Each of `waits` holds the seconds in which a request of the mount begins and ends.
+    fn fenced_after(waits: &[(u64, u64)], stores_stripes: bool) -> Option<u64> {
         let (session, epoch) = (SessionId(1), Epoch(1));
         let mut table = LeaseTable::new(0, 2, LeaseLimits::DEFAULT, []);
         let flush_all = LeaseEvent::RecallAll { retire: false };
@@ -554,19 +560,26 @@ mod tests {
         }
         (0..200).find(|&second| {
             let now = second * 1_000_000;
-            steps.iter().filter(|step| step.0 == second).for_each(|_| table.begin_flush_step(session));
-            steps.iter().filter(|step| step.1 == second).for_each(|_| table.end_flush_step(now, session));
+            waits.iter().filter(|wait| wait.0 == second).for_each(|_| table.begin_storage_wait(now, session));
+            for (began, _) in waits.iter().filter(|wait| wait.1 == second) {
+                table.end_storage_wait(now, session, began * 1_000_000, stores_stripes);
+            }
             let renewal = LeaseEvent::Message { session, epoch, message: ToLeader::Renew { sent: now } };
             table.step(now, renewal).contains(&LeaseAction::Fence { session, epoch })
         })
     }
 
     #[test]
-    fn recall_expires_only_when_the_flush_makes_no_progress() {
-        assert_eq!(fenced_after(&[]), Some(10));
-        assert_eq!(fenced_after(&[(9, 9), (18, 18)]), Some(28));
-        assert_eq!(fenced_after(&[(5, 40), (6, 7)]), Some(50));
-        assert_eq!(fenced_after(&[(5, 115), (116, 199)]), Some(120), "other mounts must not wait forever");
+    fn recall_expires_only_when_the_mount_is_to_blame() {
+        assert_eq!(fenced_after(&[], true), Some(10));
+        assert_eq!(fenced_after(&[(9, 9), (18, 18)], true), Some(28), "stripes are progress");
+        assert_eq!(fenced_after(&[(9, 9), (10, 40)], false), Some(10), "quick changes are not");
+        assert_eq!(fenced_after(&[(5, 40), (6, 7)], false), Some(50), "the leader's delays do not count");
+        assert_eq!(
+            fenced_after(&[(5, 115), (116, 199)], true),
+            Some(120),
+            "other mounts must not wait forever"
+        );
     }
 
     /// A session store whose `fence` method drops the server on the server's own thread. It then notifies the

@@ -131,7 +131,7 @@ impl ClientSession for Session {
 
     fn confirm_stripe(&self, stripe: StripeId, len: u64) -> Result<()> {
         self.refuse_guest()?;
-        self.flush_step(|| self.sessions.node.confirm_stripe(stripe, len))
+        self.store_stripe(|| self.sessions.node.confirm_stripe(stripe, len))
     }
 
     fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations> {
@@ -174,15 +174,12 @@ impl ClientSession for Session {
         let ops: Vec<_> = ops.into_iter().map(number).collect::<Result<_>>()?;
         match sealed {
             Some(files) => self.sessions.seal_all(&files, || self.sessions.node.propose_each(ops)),
-            None if ops.iter().any(|(_, op)| adds_stripes(op)) => {
-                Ok(self.flush_step(|| self.propose_batch(ops)))
-            }
-            None => Ok(self.propose_batch(ops)),
+            None => Ok(self.wait_for_storage(|| self.propose_batch(ops))),
         }
     }
 
     fn reserve_inodes(&self) -> Result<(Ino, Option<LeaseOffer>)> {
-        self.reserve_and_lease_inodes()
+        self.wait_for_storage(|| self.reserve_and_lease_inodes())
     }
 
     fn repeat_create(&self, repeated: RepeatedCreate) -> Result<Attr> {
@@ -195,20 +192,21 @@ impl ClientSession for Session {
     }
 
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {
-        let is_flush = adds_stripes(&op);
-        let propose = || self.propose_as(Origin { seq, answered, ..self.origin }, self.authorize(op)?);
-        if is_flush { self.flush_step(propose) } else { propose() }
+        self.wait_for_storage(|| {
+            self.propose_as(Origin { seq, answered, ..self.origin }, self.authorize(op)?)
+        })
     }
 }
 
-const fn adds_stripes(op: &Op) -> bool {
-    matches!(op, Op::Commit { stripes, .. } if !stripes.is_empty())
-}
-
 impl Session {
-    /// Runs a step of this mount's flush, for which a recall may be waiting.
-    pub(super) fn flush_step<T>(&self, step: impl FnOnce() -> T) -> T {
-        self.sessions.leases.run_flush_step(self.origin.session, step)
+    /// Runs a request that can be slow because of the cluster's disks. The mount's recalls may be waiting for it.
+    pub(super) fn wait_for_storage<T>(&self, request: impl FnOnce() -> T) -> T {
+        self.sessions.leases.wait_for_storage(self.origin.session, false, request)
+    }
+
+    /// Like [`Self::wait_for_storage`], for a request that also shows the progress of a flush.
+    pub(super) fn store_stripe<T>(&self, request: impl FnOnce() -> T) -> T {
+        self.sessions.leases.wait_for_storage(self.origin.session, true, request)
     }
 
     fn count_request(&self) {

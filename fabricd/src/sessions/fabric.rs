@@ -68,11 +68,15 @@ impl Fabric for Session {
     }
 
     fn sync(&self) -> Result<()> {
-        self.sessions.node.sync()
+        self.wait_for_storage(|| self.sessions.node.sync())
     }
 
     fn sync_inode(&self, ino: Ino) -> Result<()> {
-        if self.check_visible(ino).is_ok() { self.sessions.node.sync_inode(ino) } else { self.sync() }
+        if self.check_visible(ino).is_ok() {
+            self.wait_for_storage(|| self.sessions.node.sync_inode(ino))
+        } else {
+            self.sync()
+        }
     }
 
     fn flush_mounts(&self) -> Result<()> {
@@ -253,7 +257,7 @@ impl fabric::Stripes for Session {
 
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
         self.write_stripe_checked(policy, || {
-            self.flush_step(|| self.sessions.node.write_stripe(policy, data))
+            self.store_stripe(|| self.sessions.node.write_stripe(policy, data))
         })
     }
 

@@ -60,7 +60,8 @@ pub struct LeaseLimits {
     /// How long a mount may keep a new exclusive lease before the leader can recall it. This lets the mount
     /// make progress even when other mounts want the same lease.
     pub min_hold: u64,
-    /// The time allowed for acknowledging a recall. It starts again whenever the mount makes progress with a flush.
+    /// The time allowed for acknowledging a recall. It starts again whenever the mount stores a stripe, or has had to
+    /// wait for the leader's storage.
     pub recall: u64,
     /// How long a request waits while the leader is unreachable. This is long enough for the leader to
     /// restart.

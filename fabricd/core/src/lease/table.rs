@@ -149,9 +149,12 @@ pub enum LeaseAction {
     },
 }
 
-/// How many times [`LeaseLimits::recall`] a mount may take in addition while it is flushing. The limit exists because the
-/// flushes may be those of other files. It lets the mount take as long as the requests that wait for it.
+/// How many times [`LeaseLimits::recall`] a mount may take in addition while it waits for storage. The limit exists
+/// because the waits may concern other files. It lets the mount take as long as the requests that wait for it.
 pub(super) const RECALL_EXTENSIONS: u64 = 11;
+
+/// A request that the leader needs this many microseconds for may be the reason why its mount is late with a recall.
+const SLOW_REQUEST: u64 = 500_000;
 
 /// A deadline that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
@@ -204,8 +207,8 @@ pub(super) struct LeaseSession {
     pub(super) last_full_release: u64,
     /// True if the session's mount understands [`ToClient::Flush`].
     pub(super) supports_flush: bool,
-    /// The number of the mount's stripes and commits that the leader is working on.
-    flush_steps: usize,
+    /// When the leader began each of the mount's requests that are waiting for storage.
+    storage_waits: Vec<u64>,
     /// See [`LeaseEvent::SlowFiles`].
     pub(super) slow_files: Vec<(Ino, u64)>,
 }
@@ -328,7 +331,7 @@ impl LeaseTable {
             last_release: 0,
             last_full_release: 0,
             supports_flush: false,
-            flush_steps: 0,
+            storage_waits: Vec::new(),
             slow_files: Vec::new(),
         };
         self.sessions.insert(id, session);
@@ -427,28 +430,35 @@ impl LeaseTable {
         }
     }
 
-    /// Records that the leader is storing a stripe or a commit for a mount. The mount's recalls may be waiting for that,
-    /// so they do not expire until some time after [`Self::end_flush_step`].
-    pub fn begin_flush_step(&mut self, session: SessionId) {
-        self.sessions.entry(session).and_modify(|entry| entry.flush_steps += 1);
+    /// Records that the leader has begun a mount's request that waits for storage. The mount's recalls may depend on that
+    /// request, so they do not expire while it is slow.
+    pub fn begin_storage_wait(&mut self, now: u64, session: SessionId) {
+        self.sessions.entry(session).and_modify(|entry| entry.storage_waits.push(now));
     }
 
-    /// Ends what [`Self::begin_flush_step`] began, and restarts the timers of the mount's recalls.
-    pub fn end_flush_step(&mut self, now: u64, session: SessionId) {
+    /// Ends the wait that `began` at that time. The timers of the mount's recalls restart if the wait was long, or if it
+    /// has `stored_stripe`, which shows that a flush is making progress.
+    pub fn end_storage_wait(&mut self, now: u64, session: SessionId, began: u64, stored_stripe: bool) {
         // The session may have been reopened meanwhile.
-        self.sessions
-            .entry(session)
-            .and_modify(|entry| entry.flush_steps = entry.flush_steps.saturating_sub(1));
-        for recall in self.recalls.values_mut().filter(|recall| recall.session == session) {
-            recall.deadline =
-                recall.deadline.max(recall.deadline_max.min(now.saturating_add(self.limits.recall)));
+        if let Some(entry) = self.sessions.get_mut(&session)
+            && let Some(at) = entry.storage_waits.iter().position(|&other| other == began)
+        {
+            entry.storage_waits.swap_remove(at);
+        }
+        if stored_stripe || now >= began + SLOW_REQUEST {
+            let deadline = now.saturating_add(self.limits.recall);
+            for recall in self.recalls.values_mut().filter(|recall| recall.session == session) {
+                recall.deadline = recall.deadline.max(recall.deadline_max.min(deadline));
+            }
         }
     }
 
     /// Returns the time at which a recall becomes overdue.
     fn due(&self, recall: &OutstandingRecall) -> u64 {
-        let is_flushing = self.sessions.get(&recall.session).is_some_and(|entry| entry.flush_steps > 0);
-        if is_flushing { recall.deadline_max } else { recall.deadline }
+        let is_slow = |&began: &u64| began + SLOW_REQUEST <= recall.deadline;
+        let waits =
+            self.sessions.get(&recall.session).is_some_and(|entry| entry.storage_waits.iter().any(is_slow));
+        if waits { recall.deadline_max } else { recall.deadline }
     }
 
     /// Returns the time at which the next [`LeaseEvent::Tick`] is needed.
