@@ -57,7 +57,10 @@ def bystanders(scene: Scene) -> Iterator[None]:
     submit = "kos submit --restart no --on host=$(hostname) -- sleep 3000"
     jobs = [must(machines, machine, submit) for machine in machines.all]
     are_running = " && ".join(f"grep -x 'state = \"running\"' /kos/jobs/{job}/status" for job in jobs)
-    must(machines, victim, f"until {are_running}; do sleep 0.5; done")
+    # Earlier load can have left a queue of the workloads' jobs.
+    if machines.on(victim, f"until {are_running}; do sleep 0.5; done", 2 * WRITE_LIMIT).returncode:
+        reasons = must(machines, victim, f"cd /kos/jobs && cat {'/why '.join(jobs)}/why && kos ps")
+        raise RuntimeError(f"the idle jobs do not start: {reasons}")
     hold = f"flock {BUSY}/lock sh -c 'touch /tmp/held; until [ -e /tmp/release ]; do sleep 0.5; done'"
     with ThreadPoolExecutor() as pool:
         pool.submit(machines.on, victim, hold, 2 * WRITE_LIMIT)
