@@ -575,7 +575,8 @@ def start_storing(connection: Connection, memory: PrivateMemory | HostMemory, si
     try:
         with open(temporary, "xb") as file:
             if os.path.exists(path):  # A private checkpoint stays private when it is replaced.
-                os.fchmod(file.fileno(), path.stat().st_mode & 0o777)
+                with contextlib.suppress(FileNotFoundError):  # Another program may be deleting old checkpoints.
+                    os.fchmod(file.fileno(), path.stat().st_mode & 0o777)
             request = f"store {place} {size} {temporary.name} {path.name}/"
             connection.send(request, file.fileno(), directory, memory.descriptor)
         connection.receive()

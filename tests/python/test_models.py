@@ -202,6 +202,21 @@ class SaveTest(GpuCase):
         self.assertEqual(path.stat().st_mode & 0o777, 0o600)
         self.assert_stored(path, {"x": torch.zeros(1)})
 
+    def test_checkpoint_is_stored_although_the_old_file_vanishes_during_the_call(self) -> None:
+        (path := self.dir / "rotated.safetensors").touch()
+        exists = os.path.exists
+
+        def check_and_delete(name: str | Path) -> bool:
+            found = exists(name)
+            if name == path:
+                path.unlink()
+            return found
+
+        with mock.patch("os.path.exists", check_and_delete):
+            future = gpu.save({"x": torch.zeros(1, device=DEVICE)}, path)
+        future.result(60)
+        self.assert_stored(path, {"x": torch.zeros(1)})
+
     def test_checkpoint_appears_whole_after_its_program_is_killed(self) -> None:
         path = self.dir / "killed.safetensors"
         command = [sys.executable, "-c", KILLED_WHILE_SAVING, str(path)]
