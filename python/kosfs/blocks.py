@@ -40,8 +40,8 @@ def array(
 ) -> np.memmap[Any, Any]:
     """Maps a file as an array that all machines share. The file holds only the elements, in C order.
 
-    A missing file is created full of zeros, by default in the cluster's memory. An existing file keeps its contents,
-    and must have the array's size. The array is read-only if the file is sealed or may not be written.
+    A missing file is created full of zeros, by default with its directory's durability class. An existing file keeps
+    its contents, and must have the array's size. The array is read-only if the file is sealed or may not be written.
     """
     import numpy as np
 
@@ -56,7 +56,7 @@ def array(
         raise ValueError(f"durability must be memory, scratch or disk, not {durability!r}")
     with ExitStack() as cleanup:
         if not path.exists():
-            _create(path, size, durability or "memory", cleanup)
+            _create(path, size, durability, cleanup)
         stored = _policy(path, "durability")
         if durability not in (None, stored):
             raise ValueError(f"{path} exists with durability {stored}; change that with set_policies")
@@ -210,13 +210,14 @@ def _compute_block(
         file.write(result.reshape(-1).view(np.uint8).data)
 
 
-def _create(path: Path, size: int, durability: str, cleanup: ExitStack) -> None:
+def _create(path: Path, size: int, durability: str | None, cleanup: ExitStack) -> None:
     """Creates a file of zeros atomically. It stays open until `cleanup` ends, so `seal=on-close` does not seal it."""
     _policy(path.parent, "durability")
     temporary = path.with_name(f".array-{uuid.uuid4().hex}")
     file = cleanup.enter_context(temporary.open("xb"))
     try:
-        os.setxattr(temporary, "user.kos.durability", durability.encode())
+        if durability:
+            os.setxattr(temporary, "user.kos.durability", durability.encode())
         file.truncate(size)
         with suppress(FileExistsError):  # Another process has just created the array, and both will share it.
             os.link(temporary, path)

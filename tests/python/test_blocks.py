@@ -33,11 +33,13 @@ def fail_once(block: NDArray[Any]) -> ArrayLike:
 
 
 class ArrayTest(Case):
-    def test_concurrent_creators_share_one_array_in_memory(self) -> None:
+    def test_concurrent_creators_share_one_array_with_the_inherited_class(self) -> None:
         with ThreadPoolExecutor(8) as threads:
             list(threads.map(lambda index: kosfs.array(self.shared / "a", 9, "u1").put(index, 1), range(8)))
         self.assertEqual((self.shared / "a").read_bytes(), b"\1" * 8 + b"\0")
         self.assertEqual(os.listdir(self.shared), ["a"])
+        self.assertEqual(kosfs.policies(self.shared / "a")["durability"], "disk")
+        kosfs.set_policies(self.shared, durability="memory")
         self.assertEqual(kosfs.policies(self.shared / "a")["durability"], "memory")
 
     def test_only_sealed_array_is_read_only(self) -> None:
