@@ -5,9 +5,10 @@ from .blocks import array, map_blocks
 from .files import policies, seal, set_policies, unseal, warm
 from .jobs import Executor, Job, JobError, submit
 from .traces import enable_tracing
-from .transactions import transaction
+from .transactions import ConflictError, transaction
 
 __all__ = [
+    "ConflictError",
     "Executor",
     "Job",
     "JobError",

@@ -416,12 +416,12 @@ def only_a_crash_starts_an_early_rebuild_of_critical_stripes(files: FileSteps) -
 
 @case(equal(1, traits=("aged",)))
 def snapshot_number_is_used_again(files: FileSteps) -> None:
-    """The kernel has cached a file of an automatic snapshot, which kosfs has removed for lack of space."""
+    """The kernel has cached a file of an automatic snapshot, which is removed to free space."""
     files.shell("mkdir cycle; head -c 8192 /dev/urandom >cycle/file; head -c 20M /dev/urandom >old; kos sync")
     snapshot = automatic_snapshot(files)
     files.shell(f"cat {snapshot}/cycle/file >/dev/null; sleep 5; rm old; kos sync")
     with events.full_pool(files):
-        files.shell("while ls /kos/snap | grep -q auto; do sleep 0.2; done")
+        files.delete_snapshot(snapshot.name)
     # Release 0.3.0 ignores the aging, and has 1,023 numbers.
     events.many_snapshots(files, 1030)
 

@@ -88,6 +88,12 @@ class FileSteps:
     def copy(self, source: str, target: str) -> Step:
         return self.change(f"cp {source} {target}", target, File(self.files[source].data))
 
+    def copy_tree(self, target: str, size: int) -> Step:
+        """Saves a scratch directory's file with `cp -a`, which must not change the target directory's policy."""
+        data, (directory, name) = self.rng.randbytes(size), target.split("/")
+        fill = f"mkdir -p log/{name}; kos set log/{name} durability=scratch; cp /tmp/in log/{name}/{name}"
+        return self.change(f"{fill}; cp -a log/{name}/. {directory}; rm -r log/{name}", target, File(data), data=data)
+
     def move(self, source: str, target: str) -> Step:
         return self.change(f"mv {source} {target}", target, self.files[source], removed=source)
 
@@ -222,6 +228,7 @@ class FileSteps:
                 lambda: self.copy(rng.choice(list(self.files)), any_target),
             ] * 2
             steps.append(lambda: self.link(path, target))
+            steps.append(lambda: self.copy_tree(target, size))
             steps.append(lambda: self.pack(target))
             twins = [target, f"{target}a", f"{directory_of(path)}/{name}b"]
             steps.append(lambda: self.remove_tree(name))

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 from support import Case, run
 
@@ -90,6 +91,34 @@ class TransactionTest(Case):
             raise KeyError
         self.assertEqual((self.version(self.tree), draft.exists()), (0, False))
 
+    def test_direct_write_during_the_block_is_kept(self) -> None:
+        for name in "a", "sub/new":
+            with self.assertRaisesRegex(kosfs.ConflictError, "changed nothing"), kosfs.transaction(self.tree) as draft:
+                (draft / "sub/b").write_text("draft")
+                (self.tree / name).write_text("1")
+            self.assertEqual([(self.tree / file).read_text() for file in (name, "sub/b")], ["1", "0"])
+        self.assertCountEqual(os.listdir(self.shared), ["tree", ".tree.transaction-lock"])
+
+    def test_direct_write_just_before_the_swap_is_kept(self) -> None:
+        exchange = kosfs.transactions._exchange
+
+        def write_and_exchange(draft: Path, directory: Path) -> None:
+            (directory / "a").write_text("direct")
+            exchange(draft, directory)
+
+        with mock.patch.object(kosfs.transactions, "_exchange", write_and_exchange):
+            self.assertRaisesRegex(kosfs.ConflictError, "has taken effect", self.increment)
+        self.increment()
+        self.assertEqual([file.read_text() for file in self.shared.glob("tree.conflict-*/a")], ["direct"])
+
+    def test_write_to_the_replaced_version_is_kept(self) -> None:
+        with (self.tree / "a").open("a") as file:
+            self.increment()
+            file.write("late")
+        self.assertRaisesRegex(kosfs.ConflictError, "has not started", self.increment)
+        self.increment()
+        self.assertEqual([file.read_text() for file in self.shared.glob("tree.conflict-*/a")], ["0late"])
+
     def test_writer_that_lost_its_lock_cannot_publish(self) -> None:
         with self.assertRaises(FileNotFoundError), kosfs.transaction(self.tree):
             (self.shared / ".tree.transaction-lock").unlink()
@@ -98,7 +127,9 @@ class TransactionTest(Case):
 
     def test_modes_policies_and_links_are_kept(self) -> None:
         kosfs.set_policies(self.tree, durability="memory", compress="none")
-        policies = kosfs.policies(self.tree)
+        kosfs.set_policies(self.tree / "sub", consistency="release")
+        kosfs.set_policies(self.tree / "sub/b", durability="disk")
+        policies = [kosfs.policies(self.tree / name) for name in NAMES]
         kosfs.seal(self.tree / "a")
         (self.tree / "hard").hardlink_to(self.tree / "a")
         (self.tree / "soft").symlink_to("..")
@@ -109,7 +140,8 @@ class TransactionTest(Case):
         self.increment()
         self.increment()
         self.assertCountEqual(run(*listing).split(), before)
-        self.assertEqual(kosfs.policies(self.tree), policies)
+        after = [kosfs.policies(self.tree / name) for name in NAMES]
+        self.assertEqual(after, [policies[0] | {"seal": "0"}, policies[1]])
 
     def test_replaced_working_directory_is_refused(self) -> None:
         self.addCleanup(os.chdir, Path.cwd())

@@ -6,6 +6,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 SPARSE_BYTES = 1 << 30
@@ -45,6 +46,9 @@ def contents(path: Path, mode: int) -> str:
 def attributes_of(path: Path) -> list[tuple[str, bytes]]:
     """All that are set."""
     names = set(os.listxattr(path, follow_symlinks=False))
+    # The list omits policies and quotas, so that copies do not get them.
+    with suppress(OSError):
+        names.update(os.getxattr(path, "system.kos.settings").decode().split())
     # Of a sealed file it is not listed, so that copies are not sealed.
     if path.is_file() and os.getxattr(path, SEAL) == b"1":
         names.add(SEAL)

@@ -93,6 +93,8 @@ def other_users_read_as_the_directory_allows(case: Case) -> None:
     keys = f"/kos/home/{USER}/.kos-upstream/team"
     equal(case.run(f"stat -c '%u %a' {keys}"), f"{USER} 600")
     assert SECRET_KEY not in case.attribute("upstream") + case.run("kos upstream; cat /kos/sys/{events,upstreams}")
+    equal(case.probe("read('d/f')", uid=OTHER_USER), "EACCES")
+    case.run("chmod 755 d")
     equal(case.probe("read('d/f')", f"read('{keys}')", uid=OTHER_USER).split(), [digest(b"data"), "EACCES"])
     machine = case.proxy.downloads()[0].machine
     equal(case.run(f"ps -o uid= -p {case.fetchers(machine)[0]}", on=machine), str(USER))
@@ -133,6 +135,8 @@ def fetch_release_and_detach(case: Case) -> None:
     equal(case.here(), 5)
     case.run("kos fetch d; setfattr -x user.kos.upstream d")
     equal(case.row(), {})
+    case.run("sync d; ! getfattr -n user.kos.stored-as d/a/f")
+    equal(case.attribute("durability", "d/a/f"), "disk")
     case.proxy.requests.clear()
     case.check(objects, on=3)
     case.run("touch d/new; mv d/b moved; kos unseal moved; echo more >> moved; rm -r d")

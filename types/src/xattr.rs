@@ -1,4 +1,6 @@
 //! The names of the extended attributes that control how files are stored and shared.
+//!
+//! listxattr(2) omits all of them, so that copying tools neither carry them to a copy nor remove them from a destination.
 
 /// Sets the durability class.
 pub const DURABILITY: &[u8] = b"user.kos.durability";
@@ -39,33 +41,31 @@ pub const NEAR: &[u8] = b"user.kos.near";
 pub const CACHE: &[u8] = b"user.kos.cache";
 
 /// Marks a directory as the copy of a mirror. Its files are stored on disk whatever their own policy, and only root can
-/// change them. Reading the attribute gives `1` anywhere in the tree. Hidden from listxattr(2).
+/// change them. Reading the attribute gives `1` anywhere in the tree.
 pub const STANDBY: &[u8] = b"user.kos.standby";
 /// Read-only. It exists on every inode while any directory has [`STANDBY`].
 pub const ANY_STANDBY: &[u8] = b"user.kos.any-standby";
 
-/// Makes a directory show a bucket or a hub repository. Hidden from listxattr(2).
+/// Makes a directory show a bucket or a hub repository.
 pub const UPSTREAM: &[u8] = b"user.kos.upstream";
-/// Makes a directory upload its files to a bucket. Hidden from listxattr(2).
+/// Makes a directory upload its files to a bucket.
 pub const EXPORT: &[u8] = b"user.kos.export";
-/// Reports how much of an upstream file or directory is fetched, as `BYTES/SIZE`. Hidden from listxattr(2).
+/// Reports how much of an upstream file or directory is fetched, as `BYTES/SIZE`.
 pub const HERE: &[u8] = b"user.kos.here";
 
-/// Sets the chattr(1) flags `i` (immutable) and `a` (append-only). Hidden from listxattr(2).
+/// Sets the chattr(1) flags `i` (immutable) and `a` (append-only).
 pub const FLAGS: &[u8] = b"trusted.kos.flags";
 
-/// Reports the usage of the directory quotas that apply to a file, as `bytes=USED/MAX inodes=USED/-`. Hidden
-/// from listxattr(2).
+/// Reports the usage of the directory quotas that apply to a file, as `bytes=USED/MAX inodes=USED/-`.
 pub const USAGE: &[u8] = b"user.kos.usage";
 /// Read-only. It exists while part of a file's data is less safe than the file's policy, and holds the class
 /// and the erasure code of that part.
 pub const STORED_AS: &[u8] = b"user.kos.stored-as";
 
-/// Read-only. Counts the extents and stripes of a file, as a JSON object. Hidden from listxattr(2).
+/// Read-only. Counts the extents and stripes of a file, as a JSON object.
 pub const LAYOUT: &[u8] = b"user.kos.layout";
 
 /// Reports how much of a sealed file each node has cached, as a list of entries like `node-2=BYTES/SIZE`.
-/// Hidden from listxattr(2).
 pub const COPIES: &[u8] = b"user.kos.copies";
 /// Lists the files whose buffered writes the mount has discarded. This attribute is read-only, and exists on
 /// the mount's root directory. See [`crate::Losses`].
@@ -76,6 +76,14 @@ pub const UNFLUSHED: &[u8] = b"user.kos.unflushed";
 /// `1` if stopping the mount now could lose writes or the report of a loss, and `0` otherwise. This attribute is
 /// read-only, exists on the mount's root directory, and needs no leader.
 pub const DIRTY: &[u8] = b"user.kos.dirty";
+
+/// Read-only. Lists the names of an inode's own [settings](is_setting), one per line. Like listxattr(2), reading an
+/// attribute in this namespace needs no permission on the inode.
+pub const SETTINGS: &str = "system.kos.settings";
+/// Marks a directory in a cache from whose tree a file was evicted. Only the leader sets it.
+pub const INCOMPLETE: &[u8] = b"user.kos.incomplete";
+/// Marks an upstream directory that was closed to other users because it uses credentials. Only the leader sets it.
+pub const CLOSED: &[u8] = b"user.kos.closed";
 
 /// Holds the access control list of an inode.
 pub const ACL: &[u8] = b"system.posix_acl_access";
@@ -94,6 +102,16 @@ pub fn is_quota(name: &[u8]) -> bool {
 #[must_use]
 pub fn is_policy(name: &[u8]) -> bool {
     name.starts_with(b"user.kos.")
+}
+
+/// Whether the attribute is a policy or a quota that a faithful copy of the inode, such as a restored file, must have.
+#[must_use]
+pub fn is_setting(name: &[u8]) -> bool {
+    is_quota(name)
+        || matches!(
+            name,
+            DURABILITY | EC | COMPRESS | TYPE | PIN | SEAL | CONSISTENCY | NAMES | TIER | NEAR | CACHE
+        )
 }
 
 /// Whether only root may set or remove this attribute. A memory type can pin files, and pinned files take memory from

@@ -12,7 +12,7 @@ use kos_types::{Error, Kind, ROOT, Reply, Result, Seq, StripeId, Time, utc};
 
 use crate::record::{ExtentLocation, ExtentRecord, SnapshotRecord, Stripe, birth};
 use crate::txn::Txn;
-use crate::{MetadataRead, history, keys, read};
+use crate::{MetadataRead, history, keys, read, snapshot_scratch};
 
 /// The schedule that applies until an administrator sets one.
 const DEFAULT_SCHEDULE: &str = "daily 2\n";
@@ -179,7 +179,12 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     for record in automatic.iter().filter(|record| !kept.contains(&record.seq)) {
         history::discard(txn, &record.name)?;
     }
-    txn.tables.put(keys::AUTO_SNAPSHOTS.to_vec(), kept.iter().flat_map(|seq| seq.0.to_le_bytes()).collect());
+    let mut without_scratch = snapshot_scratch::omitting(&txn.tables)?;
+    without_scratch.insert(txn.seq());
+    without_scratch.retain(|seq| kept.contains(seq));
+    for (key, list) in [(keys::AUTO_SNAPSHOTS, kept), (keys::SNAPSHOTS_WITHOUT_SCRATCH, without_scratch)] {
+        txn.tables.put(key.to_vec(), list.iter().flat_map(|seq| seq.0.to_le_bytes()).collect());
+    }
     Ok(Reply::Snapshot(taken))
 }
 
@@ -191,29 +196,26 @@ pub enum OldData {
     Stripe(StripeId, Stripe),
 }
 
-/// Calls `visit` for the data that deleting automatic snapshots would free. Its first argument is the number of those
-/// snapshots, oldest first, that must be deleted to free the data.
+/// Calls `visit` for the data that only snapshots hold. Its first argument is the number of automatic snapshots, oldest
+/// first, that must be deleted to free the data. That is `None` if a snapshot that never yields to a write holds the
+/// data: a manual snapshot, or the newest automatic one.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read, or an error of `visit`.
-pub fn for_each_reclaimable<T: MetadataRead>(
+pub fn for_each_held<T: MetadataRead>(
     tables: &T,
-    mut visit: impl FnMut(usize, OldData) -> Result<()>,
+    visit: impl FnMut(Option<usize>, OldData) -> Result<()>,
 ) -> Result<()> {
-    let [automatic, manual] = all(tables)?;
-    if automatic.is_empty() {
+    let [mut automatic, mut protected] = all(tables)?;
+    protected.extend(automatic.pop());
+    if protected.is_empty() {
         return Ok(());
     }
     let deletions_needed = |lifetime: Range<Seq>| {
         let shows = |record: &SnapshotRecord| lifetime.contains(&record.seq);
-        (!manual.iter().any(shows)).then(|| automatic.iter().rposition(shows).map_or(0, |at| at + 1))
+        (!protected.iter().any(shows)).then(|| automatic.iter().rposition(shows).map_or(0, |at| at + 1))
     };
-    for_each_old_data(
-        tables,
-        deletions_needed,
-        |one, other| Some(one?.max(other?)),
-        |after, data| after.map_or(Ok(()), |after| visit(after, data)),
-    )
+    for_each_old_data(tables, deletions_needed, |one, other| Some(one?.max(other?)), visit)
 }
 
 /// Calls `visit` for the data that no live file refers to, but overwritten or deleted extents still do.

@@ -63,6 +63,11 @@ impl UseOrder {
         known.is_none()
     }
 
+    #[must_use]
+    pub fn last_use(&self, ino: Ino) -> Option<u64> {
+        self.last_use.get(&ino).copied()
+    }
+
     /// Forgets an inode, and returns the time of its last use.
     pub fn remove(&mut self, ino: Ino) -> Option<u64> {
         self.last_use.remove(&ino).inspect(|&time| _ = self.order.remove(&(time, ino)))

@@ -9,14 +9,17 @@
 //! If a snapshot was taken between the two, the old record moves to the history table. Its key there is the
 //! letter `H`, then the original key, then the death.
 
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use kos_types::{Error, Kind, Result, Seq, Snapshot, VIEWS};
+use kos_types::{Class, Error, Kind, Result, Seq, Snapshot, VIEWS};
 
 use crate::cache_dir;
+use crate::promises::StripedExtent;
 use crate::record::{ExtentRecord, SnapshotRecord, birth};
+use crate::snapshot_scratch::{self, ScratchFiles};
 use crate::txn::Txn;
-use crate::{MetadataRead, Pair, extents, keys};
+use crate::{MetadataRead, Pair, SnapshotView, extents, keys, read};
 
 /// Preserves the records that this command overwrites or deletes, if they are part of a snapshot. The old
 /// values are copied to the history table.
@@ -86,6 +89,55 @@ pub(crate) fn discard<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Res
     Ok(())
 }
 
+/// Decides which records of the history table the snapshots need.
+#[derive(Debug)]
+pub struct SnapshotNeeds<'a, T> {
+    tables: &'a T,
+    /// The ID and the sequence number of each snapshot.
+    snapshots: Vec<(u64, Seq)>,
+    without_scratch: BTreeSet<Seq>,
+}
+
+impl<'a, T: MetadataRead> SnapshotNeeds<'a, T> {
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    pub fn load(tables: &'a T) -> Result<Self> {
+        let snapshots = records(tables)?.into_iter().map(|(view, record)| (view, record.seq)).collect();
+        Ok(Self { tables, snapshots, without_scratch: snapshot_scratch::omitting(tables)? })
+    }
+
+    /// Whether a snapshot needs the given record of the history table.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    pub fn includes(&self, key: &[u8], value: &[u8]) -> Result<bool> {
+        let lifetime = birth(value)?..keys::death(key);
+        for &(view, seq) in self.snapshots.iter().filter(|(_, seq)| lifetime.contains(seq)) {
+            if !self.without_scratch.contains(&seq) || !self.is_omitted_data(view, key, value)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the record is an extent of a file that the snapshot `view` omits. Only stripes of class `scratch` are
+    /// worth the search.
+    fn is_omitted_data(&self, view: u64, key: &[u8], value: &[u8]) -> Result<bool> {
+        let extent = keys::is_extent(keys::original_key(key)).then(|| StripedExtent::decode(key, value));
+        let Some(extent) = extent.transpose()?.flatten() else { return Ok(false) };
+        if read::stripe(self.tables, extent.stripe)?
+            .is_none_or(|stripe| stripe.policy.class != Class::Scratch)
+        {
+            return Ok(false);
+        }
+        match SnapshotView::for_inode(self.tables, extent.ino.in_view(view)) {
+            // The snapshot has just been deleted.
+            Err(e) if e.kind() == Kind::Stale => Ok(true),
+            snapshot => ScratchFiles::new(&snapshot?).contains(extent.ino, None),
+        }
+    }
+}
+
 /// One page of the history table.
 #[derive(Debug)]
 pub struct HistoryPage {
@@ -100,7 +152,7 @@ pub struct HistoryPage {
 /// # Errors
 /// `Io` if the metadata cannot be read; `Invalid` if `from` is not a key of that table.
 pub fn history_page<T: MetadataRead>(tables: &T, from: &[u8], max: u32) -> Result<HistoryPage> {
-    let snapshot_seqs: Vec<Seq> = records(tables)?.into_iter().map(|(_, record)| record.seq).collect();
+    let needs = SnapshotNeeds::load(tables)?;
     let from = if from.is_empty() { keys::HISTORY } else { from };
     if !from.starts_with(keys::HISTORY) {
         return Err(Error::new(Kind::Invalid, "prune: the start key is not a history key"));
@@ -110,8 +162,7 @@ pub fn history_page<T: MetadataRead>(tables: &T, from: &[u8], max: u32) -> Resul
         page.last().filter(|_| page.len() == max as usize).map(|(key, _)| [key.as_slice(), &[0]].concat());
     let mut unneeded = Vec::new();
     for (key, value) in page {
-        let lifetime = birth(&value)?..keys::death(&key);
-        if !snapshot_seqs.iter().any(|seq| lifetime.contains(seq)) {
+        if !needs.includes(&key, &value)? {
             unneeded.push((key, value));
         }
     }

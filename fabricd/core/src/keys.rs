@@ -401,6 +401,8 @@ pub const SNAPSHOT_RULES: &[u8] = b"Yv";
 /// The key of the record that lists the automatic snapshots. Each snapshot is stored as its sequence number,
 /// a little-endian `u64`.
 pub const AUTO_SNAPSHOTS: &[u8] = b"Yw";
+/// The key of the record that lists the snapshots that omit `scratch` files, in the format of [`AUTO_SNAPSHOTS`].
+pub const SNAPSHOTS_WITHOUT_SCRATCH: &[u8] = b"Yws";
 
 /// `Z|is_group|id|job`: an entry in the index of queued jobs. Each job is indexed under both its user and its
 /// group.

@@ -9,7 +9,7 @@
 //! - `consistency` verifies the invariants of the stored records.
 //! - `namespace`, `extents`, `quota`, `history` and `session` implement the commands.
 //! - `attributes` validates the `user.kos.*` attributes, and `policy` resolves their inheritance.
-//! - `cache_dir` defines cache directories, and `cache_eviction` decides what they evict.
+//! - `cache_dir` defines cache directories, and `cache_eviction` and `cache_tree` decide what they evict.
 //! - `upstream` defines the directories that are linked to a bucket or a model hub.
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
@@ -30,6 +30,7 @@ pub mod backlog;
 mod bounded_toml;
 pub mod cache_dir;
 pub mod cache_eviction;
+pub mod cache_tree;
 pub mod clock;
 pub mod cluster;
 pub mod consistency;
@@ -59,6 +60,7 @@ pub mod rights;
 pub mod sealed_cache;
 mod session;
 pub mod settings;
+mod snapshot_scratch;
 mod snapshot_usage;
 mod snapshot_view;
 pub mod timers;
@@ -71,7 +73,7 @@ mod usage;
 pub mod visibility;
 
 pub use apply::{Applied, apply, initialise, initialise_for};
-pub use history::{HistoryPage, history_page, snapshots};
+pub use history::{HistoryPage, SnapshotNeeds, history_page, snapshots};
 pub use metadata_store::{Changes, InMemoryMetadata, MetadataRead, Overlay, Pair};
 pub use quotas::shares;
 pub use session::outcome_of_fenced;

@@ -5,9 +5,10 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, Ino, Kind, Result, Seq, Time, limits};
 
-use crate::keys;
 use crate::metadata_store::{MetadataRead, Pair, predecessor};
-use crate::record::{Inode, SnapshotRecord, birth};
+use crate::record::{Dentry, Inode, SnapshotRecord, birth};
+use crate::snapshot_scratch::{self, ScratchFiles};
+use crate::{keys, read};
 
 /// The number of records fetched per scan.
 const SCAN_BATCH: usize = 256;
@@ -60,6 +61,11 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         Ok(Inode::decode(dir, &record)?.attr.is_cache_root())
     }
 
+    /// Whether `key` is the key of a directory entry, and the snapshot omits `scratch` files.
+    fn may_hide_entry(&self, key: &[u8]) -> Result<bool> {
+        Ok(matches!(key, [b'D' | b'L', ..]) && snapshot_scratch::omitting(self.tables)?.contains(&self.seq))
+    }
+
     /// Returns the value that `key` had when the snapshot was taken. Searches only the history table, which
     /// holds overwritten and deleted records.
     fn get_from_history(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -109,6 +115,12 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         match found {
             Some(value) if keys::is_inode(key) => without_cache_contents(Ino(keys::field(key, 1)), value),
             Some(_) if self.is_entry_of_cache(key)? => Ok(None),
+            Some(value)
+                if self.may_hide_entry(key)?
+                    && is_scratch_entry(&mut ScratchFiles::new(self), key, &value)? =>
+            {
+                Ok(None)
+            }
             found => Ok(found),
         }
     }
@@ -123,6 +135,7 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
             return Ok(Vec::new());
         }
         let mut out = Vec::new();
+        let mut scratch = self.may_hide_entry(from)?.then(|| ScratchFiles::new(self));
         let mut from = from.to_vec();
         while out.len() < max && from.as_slice() < to {
             let page = self.tables.scan(&from, to, SCAN_BATCH)?;
@@ -146,10 +159,17 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
             // Remove duplicates. A record appears twice if it was overwritten after the scan of live records
             // but before the scan of old versions.
             found.dedup_by(|one, other| one.0 == other.0);
-            out.extend(found);
+            for (key, value) in found {
+                if out.len() < max
+                    && !scratch
+                        .as_mut()
+                        .map_or(Ok(false), |scratch| is_scratch_entry(scratch, &key, &value))?
+                {
+                    out.push((key, value));
+                }
+            }
             from = next;
         }
-        out.truncate(max);
         Ok(out)
     }
 
@@ -181,6 +201,16 @@ impl<T: MetadataRead + ?Sized> SnapshotView<'_, T> {
             }
         }
     }
+}
+
+/// Whether a record of a directory entry names one of the `scratch` files.
+fn is_scratch_entry<T: MetadataRead>(
+    scratch: &mut ScratchFiles<'_, T>,
+    key: &[u8],
+    value: &[u8],
+) -> Result<bool> {
+    let ino = if key.starts_with(b"D") { Dentry::decode(value)?.ino } else { read::decode_listing(value)?.0 };
+    scratch.contains(ino, Some(Ino(keys::field(key, 1))))
 }
 
 /// Adjusts an inode record for a snapshot, in which cache directories are empty. An inode below a cache

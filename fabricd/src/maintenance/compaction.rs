@@ -40,6 +40,8 @@ const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const BYTES_PER_SEC: u64 = 64 << 20;
 /// Limit on the bytes read and written per second in a manually requested pass.
 const BYTES_PER_SEC_MANUAL: u64 = 512 << 20;
+/// While less than this fraction of the pool is free, compaction makes no second copy of data that a snapshot holds.
+const SHORT_SPACE_DIVISOR: u64 = 10;
 /// Number of extents that the scan reads between two pauses.
 const EXTENTS_MAX: usize = 1024;
 /// Pause after each batch of scanned extents.
@@ -176,13 +178,23 @@ pub(crate) struct CompactionPass<'a> {
     /// shards. The pass then stops rewriting stripes merely to change their erasure code. Those rewrites
     /// would probably get the fallback code too.
     is_degraded: Cell<bool>,
+    /// True while less than 1/`SHORT_SPACE_DIVISOR` of the pool is free.
+    is_space_short: Cell<bool>,
 }
 
 impl<'a> CompactionPass<'a> {
     /// Prepares a pass over `files`, and over everything below the directories among them.
     pub(crate) fn new(node: &'a NodeState, stop: &'a Stop, rate: u64, files: FileSet) -> Result<Self> {
         let files = files.map_or(Ok(None), |files| with_descendants(&*node.db, files, || !stop.is_set()))?;
-        Ok(Self { node, stop, rate, files, examined: Cell::new(0), is_degraded: Cell::new(false) })
+        Ok(Self {
+            node,
+            stop,
+            rate,
+            files,
+            examined: Cell::new(0),
+            is_degraded: Cell::new(false),
+            is_space_short: Cell::new(false),
+        })
     }
 
     /// Runs the pass. Returns false if shutdown interrupted it.
@@ -202,10 +214,12 @@ impl<'a> CompactionPass<'a> {
         // therefore queued them again.
         destage(self.node, true);
         // Find out which data belongs to a manual snapshot. Compaction skips that data, because the snapshot
-        // would keep the old copy and the data would be stored twice. Automatic snapshots do not prevent a
-        // rewrite, because they are deleted when their space is needed.
+        // would keep the old copy and the data would be stored twice. Automatic snapshots expire, so they
+        // only postpone a rewrite, and only while space is short.
         let RewriteConditions { snapshot, last_shared, domains, .. } = current_conditions(self.node)?;
         let is_in_snapshot = |birth| snapshot.is_some_and(|newest| birth <= newest);
+        let newest_snapshot = read::state(&*self.node.db)?.snapshot;
+        self.check_space()?;
         let mut file: Option<(Ino, Policy)> = None;
         let mut run = ExtentRun::default();
         let done = counted
@@ -228,6 +242,9 @@ impl<'a> CompactionPass<'a> {
                 // snapshot would keep the old copy, so a rewrite would store the data twice.
                 let ended = if is_held || is_in_snapshot(birth) {
                     run.end()
+                } else if self.is_space_short.get() && newest_snapshot.is_some_and(|newest| birth <= newest) {
+                    self.node.changed_files.add([ino]);
+                    run.end()
                 } else {
                     let sparse = used.is_sparse(put.stripe, &stripe, self.files.is_none());
                     let due = self.needs_recoding(stripe.policy, policy)
@@ -241,6 +258,12 @@ impl<'a> CompactionPass<'a> {
                 Ok(should_continue && self.rewrite_run(file, ended)?)
             })?;
         Ok(done && self.rewrite_run(file, run.end())?)
+    }
+
+    fn check_space(&self) -> Result<()> {
+        let pool = self.node.stripes.pool.usage()?;
+        self.is_space_short.set(pool.bytes_free < pool.bytes_total / SHORT_SPACE_DIVISOR);
+        Ok(())
     }
 
     /// Packs the small files that the packer has missed. Returns false if shutdown interrupted that.
@@ -359,6 +382,7 @@ impl<'a> CompactionPass<'a> {
             Err(e) => return Err(e),
         };
         counters.compact_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.check_space()?;
         let pause = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
         Ok(self.stop.sleep(pause.saturating_sub(start.elapsed())))
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kos_core::upstream::LinkRecord;
-use kos_core::{job, read};
+use kos_core::upstream::{LinkRecord, needs_closing};
+use kos_core::{job, read, visibility};
 use kos_types::upstream::{LinkDirection, UpstreamOp};
 use kos_types::{Error, Ino, Job, JobId, JobState, Kind, Op, Result, lock, overload_factor};
 
@@ -108,6 +108,8 @@ struct FetcherMonitor {
     healthy_at: u64,
     /// True from the start of the transfer job until it first polls the leader.
     is_starting: bool,
+    /// True once this leader has made sure that the directory does not lend its credentials by default.
+    is_access_checked: bool,
 }
 
 impl FetcherMonitor {
@@ -118,10 +120,27 @@ impl FetcherMonitor {
             let left = interval.saturating_sub(now().secs.abs_diff(listed.secs));
             node.upstreams.with(link, |state| state.queue.request_sync(uptime() + left * SECOND));
         }
-        Self { started_at: None, extra_started_at: None, healthy_at: uptime(), is_starting: false }
+        Self {
+            started_at: None,
+            extra_started_at: None,
+            healthy_at: uptime(),
+            is_starting: false,
+            is_access_checked: false,
+        }
     }
 
     fn serve(&mut self, node: &NodeState, link: &LinkRecord) -> Result<()> {
+        if !self.is_access_checked {
+            match close_to_other_users(node, link) {
+                // The mounts have not reconnected, or have not returned their leases. The next round tries again.
+                Err(e) if e.kind() == Kind::TimedOut => return Ok(()),
+                Err(e) if e.kind() == Kind::NotPermitted => {
+                    node.report_link_error(link, &format!("cannot close the directory to other users: {e}"));
+                }
+                closed => closed?,
+            }
+            self.is_access_checked = true;
+        }
         let (now, slowness) = (uptime(), u64::from(overload_factor()));
         let (has_work, backlog, polled_at) = node.upstreams.with(link, |state| {
             let is_far =
@@ -172,6 +191,23 @@ impl FetcherMonitor {
         }
         Ok(())
     }
+}
+
+/// Closes an upstream directory that uses credentials, if it was linked without being closed.
+fn close_to_other_users(node: &NodeState, link: &LinkRecord) -> Result<()> {
+    if !needs_closing(&*node.db, link)? {
+        return Ok(());
+    }
+    let hooks =
+        node.cache_dirs.hooks.get().ok_or_else(|| Error::new(Kind::TimedOut, "no mount is served yet"))?;
+    let close = || node.propose(Op::Upstream { root: link.root, op: UpstreamOp::Close }).map(drop);
+    hooks.change_dirs(&[link.root], &close)?;
+    let name = visibility::public_name(&*node.db, link.root);
+    node.events.add(
+        "upstream",
+        &format!("{name} is now closed to other users, because it uses credentials; its owner can share it with chmod"),
+    );
+    Ok(())
 }
 
 fn find_job(node: &NodeState, id: Option<JobId>) -> Result<Option<Job>> {

@@ -207,6 +207,17 @@ fn replacement_policy(
     }
 }
 
+/// Gives an extent that only snapshots hold a stripe of class `disk`, so that its memory can be freed.
+pub(crate) fn move_to_disk(node: &NodeState, extent: &StripedExtent) -> Result<()> {
+    let Some(stripe) = read::stripe(&*node.db, extent.stripe)? else { return Ok(()) };
+    let domains = node.stripes.failure_domains();
+    let promised = replacement_policy(node, &domains, extent)?.unwrap_or(stripe.policy);
+    // A stripe of class `scratch` has no parity, and a new one must be as safe as other data on disk.
+    let geometry = domains.default_code().safest(promised.geometry);
+    let wanted = Policy { geometry, compress: promised.compress, ..Policy::default() };
+    recode(node, &domains, (extent, &stripe), (wanted, Shortfall::Policy))
+}
+
 /// Makes an extent, and all its versions in snapshots, refer to a stripe that meets the policy `wanted`.
 fn recode(
     node: &NodeState,

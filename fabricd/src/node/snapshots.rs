@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_core::auto_snapshots;
-use kos_types::{Ino, Kind, Op, Result};
+use kos_types::{Ino, Kind, Op, Pin, Result};
 
 use super::MetadataServer;
 use crate::maintenance::snapshots;
@@ -51,12 +51,12 @@ impl MetadataServer {
         drop(self.state.snapshots.flush.set(flush));
     }
 
-    /// Returns how many bytes of user data would be freed by deleting all automatic snapshots.
+    /// Returns how many bytes of user data would be freed by deleting all automatic snapshots but the newest.
     pub(super) fn automatic_snapshot_bytes(&self) -> u64 {
         self.state.stripes.user_bytes(self.state.snapshots.reclaimable_bytes.load(Ordering::Relaxed))
     }
 
-    /// Deletes automatic snapshots to make room for a write, and then retries the space reservation by
+    /// Frees space that snapshots hold to make room for a write, and then retries the space reservation by
     /// calling `reserve`. `ino` is the file being written, and `bytes` is the space that it needs.
     pub(super) fn reserve_by_deleting_snapshots(
         &self,
@@ -64,12 +64,17 @@ impl MetadataServer {
         reserve: impl Fn() -> Result<()>,
     ) -> Result<()> {
         let policy = self.state.policies.of(&*self.state.db, ino)?;
-        let gained = snapshots::reclaim_space(&self.state, policy.pin, coded(policy, bytes))?;
+        let reclaim =
+            if policy.pin == Pin::Ram { snapshots::reclaim_memory } else { snapshots::reclaim_space };
+        let gained = reclaim(&self.state, coded(policy, bytes))?;
         let until = Instant::now()
             + if gained && !self.state.stripes.pool.is_local() { SPACE_REPORT_WAIT } else { Duration::ZERO };
         loop {
             match reserve() {
                 Err(e) if e.kind() == Kind::NoSpace && Instant::now() < until => thread::sleep(POLL),
+                Err(e) if e.kind() == Kind::NoSpace && policy.pin == Pin::None => {
+                    return snapshots::advise_on_full_pool(&self.state).and(Err(e));
+                }
                 done => return done,
             }
         }

@@ -59,6 +59,16 @@ impl EvictionHooks for SessionEviction {
         Ok(())
     }
 
+    fn change_dirs(&self, dirs: &[Ino], change: &dyn Fn() -> Result<()>) -> Result<()> {
+        let sessions = self.sessions()?;
+        let _only_change = lock(&sessions.node.cache_dirs().name_change);
+        let wants = dirs.iter().map(|&dir| LeaseSpec::names(dir, Mode::Exclusive)).collect();
+        sessions.leases.with_own_leases(wants, LEASE_WAIT, || {
+            let _recall_guard = sessions.leases.begin_change(dirs.to_vec(), LEASE_WAIT, &|| true)?;
+            change()
+        })
+    }
+
     fn recall(&self, files: Vec<Ino>) -> Result<()> {
         self.sessions()?.leases.begin_change(files, LEASE_WAIT, &|| true).map(drop)
     }

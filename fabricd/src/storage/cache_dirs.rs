@@ -27,6 +27,9 @@ pub(crate) trait EvictionHooks: Send + Sync {
     /// are open for writing stay.
     fn evict(&self, cache: Ino, names: &[EvictedName]) -> Result<()>;
 
+    /// Runs `change` under the leases that a mount would take to change the entries or modes of `dirs`.
+    fn change_dirs(&self, dirs: &[Ino], change: &dyn Fn() -> Result<()>) -> Result<()>;
+
     /// Makes the mounts ask the leader before they open one of these files again.
     fn recall(&self, files: Vec<Ino>) -> Result<()>;
 }

@@ -99,7 +99,10 @@ impl PolicyGuard<'_> {
                 }
             }
             (Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name }, _)
-                if matches!(&name[..], xattr::DURABILITY | xattr::EC | xattr::TYPE | xattr::STANDBY) =>
+                if matches!(
+                    &name[..],
+                    xattr::DURABILITY | xattr::EC | xattr::TYPE | xattr::STANDBY | xattr::UPSTREAM
+                ) =>
             {
                 self.queue(&read::inode(db, *ino)?.attr, None)?;
             }

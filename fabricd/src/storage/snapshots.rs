@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
 
 use kos_types::{Result, Seq};
 
@@ -16,8 +17,10 @@ pub(crate) struct AutoSnapshotState {
     pub(crate) flush: OnceLock<FlushMounts>,
     /// Set when the snapshot schedule has changed, to notify the snapshot worker.
     pub(crate) rules_changed: AtomicBool,
-    /// The bytes that deleting all automatic snapshots would free.
+    /// The bytes that deleting all automatic snapshots but the newest would free.
     pub(crate) reclaimable_bytes: AtomicU64,
+    /// When the last event about a full pool was logged.
+    pub(crate) advised_at: Mutex<Option<Instant>>,
     /// Held while snapshots are being deleted to free space. Other writers that need space wait on this lock.
     ///
     /// The value inside the mutex prevents useless scans for snapshots to delete. A scan that finds nothing

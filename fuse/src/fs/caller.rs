@@ -55,9 +55,12 @@ impl Caller {
         Submitter { uid: cred.uid, gid: cred.gid, groups, cwd, env: self.environment(&status, cred.uid) }
     }
 
-    /// Whether the caller runs the program `name`.
-    pub(crate) fn runs(self, name: &str) -> bool {
-        self.status().lines().any(|line| line.strip_prefix("Name:\t") == Some(name))
+    /// Whether the caller runs one of the programs `names`.
+    pub(crate) fn runs_one_of(self, names: &[&str]) -> bool {
+        self.status()
+            .lines()
+            .filter_map(|line| line.strip_prefix("Name:\t"))
+            .any(|name| names.contains(&name))
     }
 
     pub(crate) fn viewer(self) -> Viewer {

@@ -1,16 +1,15 @@
 //! Extended attributes. The `user.kos.*` attributes control how a file, or the files below a directory, are
 //! stored.
 
-use kos_types::upstream::LinkDirection;
 use kos_types::xattr::{
-    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, NAMES, NAMES_COMMITTED, PIN, SEAL, STANDBY, TIER,
-    needs_owner, needs_root,
+    ACL, COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, NAMES, NAMES_COMMITTED, PIN, SEAL, SETTINGS, STANDBY,
+    TIER, is_policy, is_quota, is_setting, needs_owner, needs_root,
 };
-use kos_types::{Error, Fabric, Ino, Kind, Losses, Op, Result, XattrMode};
+use kos_types::{Error, Fabric, Ino, Kind, Losses, Op, Result, SetAttr, XattrMode};
 
 use super::domain::InodeDomain;
 use super::upstream::fetcher_query;
-use super::{Fs, is_privileged};
+use super::{Caller, Fs, is_privileged};
 use crate::arena::exactly_once;
 
 /// Fails if a user other than root changes an attribute that is reserved for root.
@@ -76,6 +75,7 @@ impl<F: Fabric> Fs<F> {
             EC => Ok(self.fabric.policy(ino)?.geometry.to_string().into_bytes()),
             SEAL => self.seal_xattr(ino),
             NAMES => self.names_xattr(ino),
+            _ if name == SETTINGS.as_bytes() => self.settings_xattr(ino),
             _ if name == kos_types::JOB_ID_XATTR.as_bytes() => {
                 Ok(self.accepted_job(ino)?.0.to_string().into_bytes())
             }
@@ -103,20 +103,44 @@ impl<F: Fabric> Fs<F> {
         Ok(NAMES_COMMITTED.to_vec())
     }
 
+    /// Lists an inode's attributes without kosfs's own, because copying tools copy every attribute in the list.
     pub(crate) fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
         if !InodeDomain::of(ino).is_stored() {
             return Ok(Vec::new());
         }
         let mut names = self.fabric.xattrs(ino)?;
-        // Omit `user.kos.seal` from a sealed file's list. Tools such as cp copy all listed attributes, and
-        // the copy should not become sealed.
-        if names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed {
-            names.retain(|name| name != SEAL);
-        }
-        // Hide the attributes of upstreams, exports and mirrors, so that tools such as cp do not copy them. A copy
-        // of the directory would otherwise become read-only, or upload to the same bucket.
-        names.retain(|name| LinkDirection::of_xattr(name).is_none() && name != STANDBY);
+        names.retain(|name| !is_policy(name) && !is_quota(name));
         Ok(names)
+    }
+
+    fn settings_xattr(&self, ino: Ino) -> Result<Vec<u8>> {
+        let mut names = self.fabric.xattrs(ino)?;
+        // The seal of a sealed file is a state of its contents rather than a setting.
+        let is_sealed = names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed;
+        names.retain(|name| is_setting(name) && !(is_sealed && name == SEAL));
+        Ok(names.into_iter().flat_map(|name| name.into_iter().chain(*b"\n")).collect())
+    }
+
+    /// Clears the setgid bit before a user outside the inode's group sets its ACL, as chmod(2) would. The ACL could
+    /// otherwise let that user run the file with the group's rights.
+    pub(crate) fn clear_setgid_for_acl(&self, ino: Ino, name: &[u8], caller: Caller) -> Result<()> {
+        if name != ACL || is_privileged(caller.uid()) || !InodeDomain::of(ino).is_stored() {
+            return Ok(());
+        }
+        self.files.commit_attributes(ino)?;
+        let attr = match self.fabric.attr(ino) {
+            // The file was just submitted as a job.
+            Err(_) if self.submissions.recent.has(ino) => return Ok(()),
+            attr => attr?,
+        };
+        if attr.mode & libc::S_ISGID == 0 || caller.viewer().groups.contains(&attr.gid) {
+            return Ok(());
+        }
+        let set = SetAttr { mode: Some(attr.mode & 0o7777 & !libc::S_ISGID), ..SetAttr::default() };
+        // The request's ID is left for the ACL, and repeating this change is harmless.
+        let cleared = self.fabric.propose(Op::SetAttr { ino, set });
+        self.leases.names.forget_attr(ino);
+        cleared.map(drop)
     }
 
     /// Sets an extended attribute. `uid` is the caller's user ID.
@@ -173,14 +197,16 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Logs an event instead of removing a quota or a policy.
-    pub(crate) fn keep_xattr_from_rsync(&self, ino: Ino, name: &[u8]) -> Result<()> {
+    /// Logs an event instead of setting a quota or a policy that a copying tool has found on its source.
+    pub(crate) fn skip_copied_setting(&self, ino: Ino, name: &[u8]) -> Result<()> {
         InodeDomain::of(ino).check_stored()?;
-        self.fabric.xattr(ino, name)?;
         let name = String::from_utf8_lossy(name);
         self.fabric.report(
             "attribute",
-            &format!("{name} of inode {} is kept, although rsync asked to remove it", ino.0),
+            &format!(
+                "{name} was not copied to inode {}; if you want it there, use setfattr or kos set",
+                ino.0
+            ),
         );
         Ok(())
     }

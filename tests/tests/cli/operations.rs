@@ -1,5 +1,7 @@
 //! An administrator's ordinary week on one machine: maintenance, stops, quotas, and who causes the load.
 
+use std::collections::BTreeSet;
+
 use kos_tests::wait_for;
 
 use crate::extremes::{sh, started};
@@ -93,13 +95,78 @@ fn default_quota_limits_users_without_their_own() {
 }
 
 #[test]
-fn rsync_keeps_quotas_and_policies_but_setfattr_removes_them() {
+fn copying_tools_neither_see_nor_change_policies_and_quotas() {
     let env = started();
-    let script = "mkdir -p data $OUTSIDE/old/data; kos quota data --bytes 1G; kos quota --user 7 --bytes 1G
-        kos set data ec=4+4; setfattr -n user.note -v 1 data; rsync -aHAX $OUTSIDE/old/ ./
-        getfattr -m '^(user|trusted)' . data | grep -v '^#' | sort | xargs
-        setfattr -x trusted.kos.quota data; grep -c 'is kept, although rsync' ../sys/events";
-    assert_eq!(sh(&env, script, 0), "trusted.kos.quota trusted.kos.quota.uid.7 user.kos.ec\n3\n");
+    let script = r#"own() { getfattr --only-values -n system.kos.settings "$1" | xargs; }
+        mkdir -p run/cache data by-python $OUTSIDE/old/data; echo 1 >run/model; setfattr -n user.note -v 1 run
+        kos set run durability=scratch; kos set run/model ec=1+0; kos quota run --bytes 1M
+        setfattr -n user.kos.cache -v idle=1s run/cache
+        kos quota data --bytes 1G; kos quota --user 7 --bytes 1G; kos set data ec=4+4
+        cp -a run/. data; python3 -c 'import shutil; shutil.copytree("run", "by-python", dirs_exist_ok=True)'
+        getfattr -n user.note data by-python >/dev/null
+        for copy in by-python {by-python,data}/{model,cache}; do [ -z "$(own $copy)" ]; done
+        setfattr -n user.kos.durability -v scratch $OUTSIDE/old/data
+        rsync -aHAX $OUTSIDE/old/ ./; cp -a $OUTSIDE/old/. .
+        own .; own data; getfattr --only-values -n trusted.kos.quota data; echo
+        setfattr -x trusted.kos.quota data; own data; grep -q 'user.kos.durability was not copied' ../sys/events"#;
+    let expected = "trusted.kos.quota.uid.7\ntrusted.kos.quota user.kos.ec\nbytes=1073741824\nuser.kos.ec\n";
+    assert_eq!(sh(&env, script, 0), expected);
+}
+
+#[test]
+fn upstream_directory_with_credentials_is_closed_once() {
+    let (env, server) = (shared_node(), std::net::TcpListener::bind("127.0.0.1:0").expect("listens"));
+    let value = format!("s3://bucket endpoint=http://{}", server.local_addr().expect("an address"));
+    let script = format!(
+        "ann 'mkdir -m 755 public private shared'; bob 'ls public private shared >/dev/null'
+        ann 'setfattr -n user.kos.upstream -v \"{value}\" public
+            for dir in private shared; do setfattr -n user.kos.upstream -v \"{value} keys=team\" $dir; done'
+        bob 'ls public; ! ls private 2>/dev/null'; ann 'chmod 755 private shared; setfattr -x user.kos.closed private'"
+    );
+    with_users(&env, &script, 0);
+    // Without its mark, `private` is as release 0.4.0 left such a directory.
+    env.kos(&["down"], 0);
+    env.kos(&["up"], 0);
+    wait_for("the directory to close", || {
+        sh(&env, "stat -c %a public private shared | xargs", 0) == "755 700 755\n"
+    });
+}
+
+#[test]
+fn setting_an_acl_clears_setgid_only_outside_the_group() {
+    let env = shared_node();
+    let script =
+        "for group in 200 300; do install -o 4321 -g $group -m 2750 /dev/null $group; done; cp -p 300 root
+        ann 'setfacl -m u:4322:rx 200 300'; setfacl -m u:4322:rx root; stat -c %a 200 300 root | xargs";
+    assert_eq!(with_users(&env, script, 0), "2750 750 2750\n");
+}
+
+#[test]
+fn seal_and_warm_follow_links_to_files_and_report_the_others() {
+    let env = shared_node();
+    let script = "mkdir -p blobs other model; head -c 1M /dev/urandom | tee blobs/weights >other/file; echo 1 >model/config
+        cd model; ln -s ../blobs/weights one; ln -s ../blobs/weights two; ln -s config inside; ln -s ../other dir
+        ln -s missing broken; ln -s /etc/passwd local; ln -s ../other/file planted; chown -h 4321 planted";
+    sh(&env, script, 0);
+    let skipped = |output: &str| {
+        let names =
+            output.lines().filter_map(|line| line.strip_prefix("kos: skipped model/")?.split(':').next());
+        assert_eq!(
+            Vec::from_iter(BTreeSet::from_iter(names)),
+            ["broken", "dir", "local", "planted"],
+            "{output}"
+        );
+    };
+    let seals =
+        || sh(&env, "getfattr --only-values -n user.kos.seal blobs/weights model/config other/file", 0);
+    let output = sh(&env, "kos seal -r model", 0);
+    skipped(&output);
+    assert!(output.contains("sealed: 2 files") && seals() == "110", "{output}");
+    let output = sh(&env, "kos warm --all model; getfattr -n user.kos.near blobs/weights", 0);
+    skipped(&output);
+    assert!(output.contains(": 1 (1.0 MiB)"), "{output}");
+    skipped(&sh(&env, "kos unseal -r model", 0));
+    assert_eq!(seals(), "000");
 }
 
 #[test]

@@ -186,13 +186,27 @@ fn restore_fits_a_quota_and_completes_directories_with_their_hard_links() {
         // Change the file's contents but keep its size and mtime. The restore must still notice the change.
         sh(&format!("f=project/{spoiled}; touch -r $f time; echo spoiled 1<>$f; touch -r time $f"));
         env.kos_verbatim(&["restore", &word(&project)], 0);
-        sh(&format!("cd project.before-restore; grep -q spoiled {spoiled}; test -s 5; rm -r $PWD"));
+        sh(&format!("cd project.changed-before-restore; grep -q spoiled {spoiled}; test ! -e 5"));
+        sh("rm -r project.changed-before-restore");
         assert_eq!(describe_tree(&project), before);
     }
     sh("rm -r project/env project/3 3; echo newer >project/1");
     env.kos_verbatim(&["restore", &word(&env.mount().join("mem"))], 0);
     sh("cd project; test 2 -ef env/2; test 3 -ef ../3; test -s env/6; grep -q newer 1");
     env.kos(&["down"], 0);
+}
+
+#[test]
+fn restore_keeps_policies_and_shares_no_file_with_the_replaced_version() {
+    let env = crate::other_users::shared_node();
+    let script = r#"ann 'mkdir -p project/fast; cd project; echo old >notes; echo 1 >fast/file
+            kos set fast durability=memory; kos set fast/file compress=none; chmod 444 fast/file; chmod 555 fast'
+        kos snap create then >/dev/null
+        ann 'kos restore project >/dev/null; echo new >project.before-restore/notes; cat project/notes
+            getfattr --only-values -n system.kos.settings project/fast project/fast/file
+            stat -c %a project project/fast project/fast/file'"#;
+    let expected = "old\nuser.kos.durability\nuser.kos.compress\n755\n555\n444\n";
+    assert_eq!(crate::other_users::with_users(&env, &format!("umask 022; {script}"), 0), expected);
 }
 
 #[test]

@@ -264,19 +264,24 @@ fn unprivileged_user_receives_read_only_files() {
 }
 
 #[test]
-fn send_after_restore_has_only_the_restored_files() {
+fn send_after_restore_has_only_the_files_that_were_cloned() {
     let transfer = SnapshotTransfer::start();
-    transfer.sh(
-        "mkdir mnt/mem/project; cd mnt/mem/project; head -c 2M /dev/urandom > large; echo good > small",
-        0,
-    );
+    let fill = "head -c 2M /dev/urandom > large; echo good > small";
+    transfer.sh(&format!("mkdir -p mnt/mem/work/project; cd mnt/mem/work/project; {fill}"), 0);
     transfer.send("one", "");
-    transfer.sh("kos snap receive $COPY < stream; echo bad > mnt/mem/project/small", 0);
-    transfer.sh("kos restore mnt/mem/project --from one", 0);
+    transfer.sh("kos snap receive $COPY < stream; echo bad > mnt/mem/work/project/small", 0);
+    // The quota has no room for a clone of the large file, so that file keeps its inode.
+    transfer.sh("kos quota mnt/mem/work --bytes 3M; kos restore mnt/mem/work/project --from one", 0);
     let len = transfer.send("two", "--since one");
     assert!(len < 20_000, "{len} bytes");
     transfer.sh("kos snap receive $COPY < stream", 0);
     transfer.assert_received("two");
+
+    transfer.sh("kos quota mnt/mem/work --remove; kos restore mnt/mem/work/project --from one", 0);
+    let len = transfer.send("three", "--since two");
+    assert!(len < (2 << 20) + 20_000, "{len} bytes");
+    transfer.sh("kos snap receive $COPY < stream", 0);
+    transfer.assert_received("three");
 }
 
 #[test]

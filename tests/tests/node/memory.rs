@@ -112,10 +112,7 @@ fn policies_are_inherited_and_readable() {
             .expect("getfattr");
         String::from_utf8(out.stdout).expect("text")
     };
-    let listed = |path: &Path| {
-        let out = Command::new("getfattr").arg(path).output().expect("getfattr");
-        String::from_utf8(out.stdout).expect("text")
-    };
+    let listed = |path: &Path| value(path, "system.kos.settings");
     let dir = class_dir(&daemon, "scratch");
     fs::create_dir(dir.join("below")).expect("mkdir");
     let file = dir.join("below/file");

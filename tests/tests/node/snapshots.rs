@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use kos_core::keys;
+use kos_core::record::SnapshotRecord;
 use kos_tests::{Daemon, Rng, wait_for};
 
 fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
@@ -165,54 +167,119 @@ fn automatic_snapshot_is_taken_and_preserves_permissions() {
     daemon.stop();
 }
 
-#[test]
-fn full_pool_deletes_automatic_snapshots() {
-    let daemon = Daemon::on_disk(500 * MIB as u64);
-    let (mem, mut rng) = (daemon.mem(), Rng::new(5));
-    let free = || {
-        let found = rustix::fs::statvfs(&mem).expect("statfs");
-        found.f_bavail * found.f_frsize / MIB as u64
-    };
-    let put = |name: &str, mib: usize, rng: &mut Rng| {
-        let mut file = fs::File::create(mem.join(name))?;
-        (0..mib).try_for_each(|_| file.write_all(&rng.bytes(MIB)))?;
-        file.sync_all()
-    };
-    let before = free();
-    put("old", 150, &mut rng).expect("free space");
-    let name = begin_hourly(&daemon);
-    fs::remove_file(mem.join("old")).expect("unlink");
-    wait_for("what it holds to count as free", || free() + 10 >= before);
-    assert_eq!(names(&daemon), std::slice::from_ref(&name));
-    put("new", 200, &mut rng).expect("reclaimed space");
-    assert_eq!(names(&daemon), [""; 0]);
-    let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
-    assert!(events.contains(&format!("{name} was deleted")), "{events}");
+fn free_mib(daemon: &Daemon) -> u64 {
+    let found = rustix::fs::statvfs(daemon.mem()).expect("statfs");
+    found.f_bavail * found.f_frsize / MIB as u64
+}
 
-    // A manual snapshot is never deleted to free space.
-    fs::create_dir(daemon.mount().join("snap/own")).expect("takes a snapshot");
-    fs::remove_file(mem.join("new")).expect("unlink");
-    assert_eq!(errno(put("newer", 200, &mut rng)), libc::ENOSPC);
-    assert_eq!(fs::metadata(daemon.mount().join("snap/own/new")).expect("stat").len(), 200 * MIB as u64);
+fn put(daemon: &Daemon, name: &str, mib: usize) -> std::io::Result<()> {
+    let (mut file, mut rng) = (fs::File::create(daemon.mem().join(name))?, Rng::new(5));
+    (0..mib).try_for_each(|_| file.write_all(&rng.bytes(MIB)))?;
+    file.sync_all()
+}
+
+fn events(daemon: &Daemon) -> String {
+    fs::read_to_string(daemon.mount().join("sys/events")).expect("events")
 }
 
 #[test]
-fn full_memory_tier_deletes_automatic_snapshots() {
+fn full_pool_keeps_the_newest_automatic_snapshot_and_names_the_remedy() {
+    let daemon = Daemon::on_disk(500 * MIB as u64);
+    put(&daemon, "old", 150).expect("free space");
+    let name = begin_hourly(&daemon);
+    fs::remove_file(daemon.mem().join("old")).expect("unlink");
+    assert_eq!(errno(put(&daemon, "new", 200)), libc::ENOSPC);
+    assert!(events(&daemon).contains("run `kos snap rm NAME`"), "{}", events(&daemon));
+    assert_eq!(names(&daemon), std::slice::from_ref(&name));
+    assert!(free_mib(&daemon) < 50, "the snapshot counts as free space");
+    fs::remove_dir(daemon.mount().join("snap").join(name)).expect("removes the snapshot");
+    put(&daemon, "new", 200).expect("freed space");
+}
+
+/// Turns all snapshots into automatic ones, because the schedule takes at most one an hour.
+fn make_snapshots_automatic(daemon: &mut Daemon) {
+    daemon.stop();
+    let mut options = rocksdb::Options::default();
+    options.set_compression_type(rocksdb::DBCompressionType::None);
+    let db = rocksdb::DB::open(&options, daemon.state().join("meta")).expect("the metadata");
+    let records = (1..=2).map(|view| db.get(keys::snapshot(view)).expect("reads").expect("a snapshot"));
+    let list =
+        records.flat_map(|record| SnapshotRecord::decode(&record).expect("decodes").seq.0.to_le_bytes());
+    db.put(keys::AUTO_SNAPSHOTS, Vec::from_iter(list)).and_then(|()| db.flush()).expect("writes");
+    drop(db);
+    daemon.spawn();
+}
+
+#[test]
+fn full_pool_deletes_older_automatic_snapshots_only_for_a_write() {
+    let mut daemon = Daemon::on_disk(500 * MIB as u64);
+    let (mem, snap) = (daemon.mem(), daemon.mount().join("snap"));
+    put(&daemon, "old", 150).expect("free space");
+    fs::create_dir(snap.join("older")).expect("takes a snapshot");
+    fs::remove_file(mem.join("old")).expect("unlink");
+    fs::create_dir(snap.join("newest")).expect("takes a snapshot");
+    // A manual snapshot is never deleted to free space.
+    assert_eq!(errno(put(&daemon, "new", 200)), libc::ENOSPC);
+    make_snapshots_automatic(&mut daemon);
+    wait_for("the older snapshot to count as free", || free_mib(&daemon) >= 140);
+    assert_eq!(names(&daemon).len(), 2);
+    put(&daemon, "new", 200).expect("reclaimed space");
+    assert_eq!(names(&daemon), ["newest"]);
+    assert!(events(&daemon).contains("older was deleted"), "{}", events(&daemon));
+}
+
+fn set(path: &Path, name: &str, value: &str) {
+    rustix::fs::setxattr(path, name, value.as_bytes(), rustix::fs::XattrFlags::empty()).expect("sets");
+}
+
+fn write_synced(path: &Path, data: &[u8]) {
+    fs::File::create(path)
+        .and_then(|mut file| file.write_all(data).and_then(|()| file.sync_all()))
+        .expect("writes");
+}
+
+#[test]
+fn full_memory_tier_moves_the_data_of_snapshots_to_disk() {
     let daemon = Daemon::with_ram(64 * MIB as u64);
     let (mem, data) = (daemon.mem(), Rng::new(6).bytes(28 * MIB));
-    for (name, value) in [("user.kos.durability", "memory"), ("user.kos.pin", "ram")] {
-        rustix::fs::setxattr(&mem, name, value.as_bytes(), rustix::fs::XattrFlags::empty()).expect("sets");
-    }
-    let put = |name: &str| {
-        let mut file = fs::File::create(mem.join(name))?;
-        file.write_all(&data).and_then(|()| file.sync_all())
-    };
-    put("old").expect("free space");
-    begin_hourly(&daemon);
+    set(&mem, "user.kos.durability", "memory");
+    set(&mem, "user.kos.pin", "ram");
+    write_synced(&mem.join("old"), &data);
+    let name = begin_hourly(&daemon);
     let inodes = || rustix::fs::statvfs(&mem).map(|found| found.f_files - found.f_ffree).expect("statfs");
     let before = inodes();
     fs::remove_file(mem.join("old")).expect("unlink");
     wait_for("its inode to go", || inodes() < before);
-    put("new").expect("reclaimed space");
-    assert_eq!(names(&daemon), [""; 0]);
+    write_synced(&mem.join("new"), &data);
+    assert!(fs::read(daemon.mount().join("snap").join(name).join("old")).expect("reads") == data);
+}
+
+#[test]
+fn deleted_files_leave_memory_and_automatic_snapshots_omit_scratch() {
+    let daemon = Daemon::with_ram(64 * MIB as u64);
+    let (mem, snap, data) = (daemon.mem(), daemon.mount().join("snap"), Rng::new(7).bytes(5 * MIB));
+    for class in ["scratch", "memory"] {
+        fs::create_dir(mem.join(class)).expect("mkdir");
+        set(&mem.join(class), "user.kos.durability", class);
+        write_synced(&mem.join(class).join("early"), &data);
+    }
+    fs::create_dir(snap.join("own")).expect("takes a snapshot");
+    write_synced(&mem.join("scratch/late"), &data);
+    fs::write(daemon.mount().join("sys/snapshots"), "hourly 3\n").expect("rules");
+    wait_for("an automatic snapshot", || names(&daemon).len() == 2);
+    let automatic = snap.join(names(&daemon).into_iter().find(|name| name != "own").expect("a name"));
+    ["scratch", "memory"].iter().for_each(|dir| fs::remove_dir_all(mem.join(dir)).expect("rm -r"));
+    wait_for("the memory to be freed", || {
+        let usage = fs::read_to_string(daemon.mount().join("sys/usage")).expect("usage");
+        let used = usage.lines().find_map(|line| line.strip_prefix("ram_bytes_used ")?.parse::<usize>().ok());
+        used.expect("a figure") < MIB
+    });
+    let paths = |top: &Path| {
+        let files = tree(top).into_iter().filter_map(|(path, contents)| Some((path, contents?)));
+        Vec::from_iter(
+            files.inspect(|(path, contents)| assert!(*contents == data, "{path}")).map(|(path, _)| path),
+        )
+    };
+    assert_eq!(paths(&automatic), ["memory/early"]);
+    assert_eq!(paths(&snap.join("own")), ["memory/early", "scratch/early"]);
 }

@@ -173,6 +173,47 @@ fn order_survives_a_restart_and_lost_files_are_removed() {
     assert_eq!(daemon.metric("kos_stripes_lost"), 0);
 }
 
+/// Fills a temporary directory with the entries `keys`, in a subdirectory, and then tries to rename it to `name`.
+fn unpack(cache: &Path, name: &str, keys: std::ops::Range<u64>) -> std::io::Result<()> {
+    let temporary = cache.join(format!(".tmp-{name}"));
+    fs::create_dir_all(temporary.join("lib"))?;
+    fs::write(temporary.join("empty"), "")?;
+    keys.for_each(|key| store(&temporary.join("lib"), key));
+    fs::create_dir_all(cache.join("archive"))?;
+    fs::rename(temporary, cache.join("archive").join(name))
+}
+
+#[test]
+fn moved_tree_is_evicted_whole_by_its_last_use() {
+    let mut daemon = Daemon::with_ram(64 << 20);
+    let cache = set_cache(&daemon, "idle=1h");
+    let archive = cache.join("archive");
+    // A tree has more files than one batch of evictions.
+    for name in ["used", "written", "old"] {
+        unpack(&cache, name, 0..70).expect("unpacks");
+    }
+    File::open(archive.join("used/lib/9")).and_then(|file| file.set_modified(UNIX_EPOCH)).expect("utimes");
+    daemon.stop();
+    daemon.spawn();
+    let second = SecondMount::mount(&daemon);
+    let old = second.mem().join("cache/archive/old");
+    let writer = File::options().append(true).open(archive.join("written/lib/0")).expect("open");
+    set_cache(&daemon, &format!("bytes={}", 200 * BLOCK));
+    wait_for("a tree to go", || {
+        let has_all_files = (0..70).all(|key| old.join(format!("lib/{key}")).exists());
+        assert!(has_all_files || !old.exists(), "an incomplete tree has kept its name");
+        names(&archive) == ["used", "written"]
+    });
+    assert!(!old.exists());
+    assert_eq!(["used", "written"].map(|name| names(&archive.join(name).join("lib")).len()), [70, 70]);
+    drop(writer);
+
+    // A tree that does not fit loses files before its rename, and must not appear as complete.
+    set_cache(&daemon, &format!("bytes={}", 5 * BLOCK));
+    assert_eq!(unpack(&cache, "large", 0..10).expect_err("is incomplete").kind(), ErrorKind::QuotaExceeded);
+    wait_for("the other trees to go", || names(&archive).is_empty());
+}
+
 #[test]
 fn full_pool_shrinks_the_largest_cache_and_df_counts_it_as_free() {
     let daemon = Daemon::on_disk(256 << 20);

@@ -5,6 +5,7 @@ mod replace;
 use crate::cli::progress::{Progress, Unit, size};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use crate::files::beneath;
+use crate::files::skipped::Skipped;
 use crate::files::snapshot_paths::is_missing;
 use crate::files::{locate, walk_past_errors};
 use kos_types::xattr::{CACHE, COMPRESS, DURABILITY, EC, EXPORT, PIN, UPSTREAM};
@@ -84,6 +85,7 @@ fn candidates(dir: &Path, report: &mut impl FnMut(Failure)) -> Outcome<Vec<Candi
         }
     }
     let (mut files, mut skipped) = (Vec::new(), HashSet::<PathBuf>::new());
+    let mut skip_report = Skipped::default();
     walk_past_errors(
         &top.path,
         |path, found| {
@@ -91,6 +93,7 @@ fn candidates(dir: &Path, report: &mut impl FnMut(Failure)) -> Outcome<Vec<Candi
                 return Ok(());
             }
             if found.is_dir() && is_special(path) {
+                skip_report.add(path, "it is a cache, upstream or export directory");
                 skipped.insert(path.to_owned());
             } else if found.is_file() && found.len() >= FILE_BYTES_MIN {
                 files.push(Candidate {

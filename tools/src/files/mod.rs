@@ -11,6 +11,7 @@ pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod info;
 mod layout;
+mod links;
 pub(crate) mod maintenance;
 pub(crate) mod policy;
 pub(crate) mod quota;
@@ -18,6 +19,7 @@ pub(crate) mod restore;
 pub(crate) mod rmtree;
 pub(crate) mod seal;
 pub(crate) mod sealed_cache;
+mod skipped;
 pub(crate) mod snap;
 pub(crate) mod snapshot_paths;
 pub(crate) mod upstream;
@@ -26,10 +28,11 @@ pub(crate) mod warm;
 use crate::cli::{Failure, Outcome};
 use crate::files::snapshot_paths::is_missing;
 use kos_types::mounts::{self, Filesystem};
-use rustix::fs::{getxattr, listxattr};
+use rustix::fs::{getxattr, lgetxattr, llistxattr};
 use rustix::io::Errno;
 use serde_json::Value;
 use std::fs::{self, Metadata};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -62,13 +65,12 @@ pub(crate) fn locate(given: &Path) -> Outcome<Located> {
 
 /// Translates a path without symbolic links to a mount of the whole filesystem, which also has the snapshots and the
 /// control files.
-fn in_whole_mount(path: &Path) -> std::io::Result<Option<Located>> {
+fn in_whole_mount(path: &Path) -> io::Result<Option<Located>> {
     Ok(Filesystem::containing(path)?.and_then(|filesystem| {
         let mount = filesystem.main().to_owned();
         let path = mount.iter().chain(&filesystem.place(path)?).collect::<PathBuf>();
         // The user may be able to enter a subtree only through its own mount.
-        let is_hidden =
-            path.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied);
+        let is_hidden = path.symlink_metadata().is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied);
         (!is_hidden).then_some(Located { path, mount })
     }))
 }
@@ -83,12 +85,31 @@ pub(crate) fn attribute(path: &Path, name: &str) -> Outcome<Option<String>> {
     }
 }
 
-/// Returns true if the attribute is set on the path itself rather than inherited.
+/// Returns true if the policy is set on the path itself rather than inherited.
 pub(crate) fn has_own_attribute(path: &Path, name: &str) -> Outcome<bool> {
-    let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
-    let len = listxattr(path, &mut names[..])
-        .map_err(|error| Failure::io("list the attributes of", path, &error.into()))?;
-    Ok(names[..len].split(|&byte| byte == 0).any(|own| own == name.as_bytes()))
+    let names = attribute_names(path).map_err(|error| Failure::io("list the attributes of", path, &error))?;
+    Ok(names.iter().any(|own| own == name.as_bytes()))
+}
+
+/// Returns the names of the policies and quotas that are set on an entry itself. Follows no symbolic link.
+pub(crate) fn setting_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let mut list = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+    match lgetxattr(path, kos_types::xattr::SETTINGS, &mut list[..]) {
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(Vec::new()),
+        len => Ok(split_names(&list[..len?], b'\n')),
+    }
+}
+
+/// Returns the names of an entry's extended attributes, including the settings that listxattr(2) omits. Follows no
+/// symbolic link.
+pub(crate) fn attribute_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let mut list = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+    let len = llistxattr(path, &mut list[..])?;
+    Ok([split_names(&list[..len], 0), setting_names(path)?].concat())
+}
+
+pub(crate) fn split_names(list: &[u8], end: u8) -> Vec<Vec<u8>> {
+    list.split(|&byte| byte == end).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
 }
 
 /// Reads the cluster's status from a mount.
@@ -98,8 +119,8 @@ pub(crate) fn cluster_status(mount: &Path) -> Outcome<Value> {
     serde_json::from_slice(&text).map_err(|error| Failure::io("parse", &path, &error.into()))
 }
 
-/// Visits `top` and everything below it. Skips other filesystems and entries that are deleted during the walk, and
-/// follows no symbolic links below `top`.
+/// Visits `top` and everything below it. Skips entries that are deleted during the walk, reports and skips other
+/// filesystems, and follows no symbolic links below `top`.
 pub(crate) fn walk(top: &Path, visit: impl FnMut(&Path, &Metadata) -> Outcome<()>) -> Outcome<()> {
     walk_past_errors(top, visit, Err)
 }
@@ -120,6 +141,7 @@ fn walk_past_errors(
         return Ok(());
     }
     let anchor = beneath::anchor(top).map_err(|error| Failure::io("access", top, &error))?;
+    let mut skipped = skipped::Skipped::default();
     while let Some(dir) = dirs.pop() {
         let resolved = beneath::directory(&anchor, dir.strip_prefix(top).unwrap_or(&dir));
         let entries = resolved.and_then(|resolved| fs::read_dir(&*resolved));
@@ -131,7 +153,7 @@ fn walk_past_errors(
                     visit(&path, &metadata)?;
                     dirs.extend(metadata.is_dir().then_some(path));
                 }
-                Ok(_) => {}
+                Ok((path, _)) => skipped.add(&path, skipped::OTHER_FILESYSTEM),
                 Err(error) => failed(&dir, error)?,
             }
         }

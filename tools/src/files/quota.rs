@@ -10,6 +10,7 @@ use kos_types::accounts::show_user;
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use rustix::io::Errno;
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{fs, iter};
@@ -186,6 +187,28 @@ pub(crate) fn accounts(mount: &Path) -> Outcome<Vec<Account>> {
         crate::cli::print_error(format_args!("only the first {max} users and {max} directories are listed"));
     }
     Ok(text.lines().filter_map(|line| Account::parse(line, mount)).collect())
+}
+
+/// Whether the quotas allow new files in the directory `dir`. `added` maps each owner to its new bytes and inodes.
+pub(crate) fn has_room(dir: &Path, added: &HashMap<u32, (u64, u64)>) -> Outcome<bool> {
+    let found = locate(dir)?;
+    let text = read_usage(&found.mount)?;
+    let default = Account::default_limits(&text);
+    let total = added.values().fold((0, 0), |sum, own| (sum.0 + own.0, sum.1 + own.1));
+    Ok(text.lines().filter_map(|line| Account::parse(line, &found.mount)).all(|account| {
+        let ((bytes, inodes), default) = match &account.owner {
+            Owner::Directory(path) if found.path.starts_with(path) => (total, None),
+            &Owner::User(uid @ 1..) => match u32::try_from(uid).ok().and_then(|uid| added.get(&uid)) {
+                Some(&own) => (own, default.as_ref()),
+                None => return true,
+            },
+            _ => return true,
+        };
+        let fits =
+            |needed, own: Option<u64>, default: Option<u64>| own.or(default).is_none_or(|max| needed <= max);
+        fits(account.bytes + bytes, account.bytes_max, default.and_then(|limits| limits.bytes_max))
+            && fits(account.inodes + inodes, account.inodes_max, default.and_then(|limits| limits.inodes_max))
+    }))
 }
 
 fn is_counting(usage: &str) -> bool {

@@ -2,6 +2,7 @@
 //! snapshot, and an existing version is kept under another name.
 
 pub(super) mod reuse;
+mod settings;
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Failure, Outcome, print_error, print_line, shell_quote};
@@ -11,6 +12,7 @@ use crate::files::{beneath, seal};
 use reuse::Survey;
 use rustix::fs::{CWD, RenameFlags, getxattr, renameat_with};
 use rustix::io::Errno;
+use settings::Settings;
 use std::fs::{self, DirBuilder};
 use std::io::{self, BufRead as _, BufReader};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -20,6 +22,8 @@ use std::time::UNIX_EPOCH;
 
 /// A restore keeps the file or directory that it replaces, and adds this suffix to its name.
 const REPLACED: &str = "before-restore";
+/// The suffix instead of [`REPLACED`] if the replaced directory keeps only the files that differ from the snapshot.
+const REPLACED_CHANGES: &str = "changed-before-restore";
 /// The maximum number of names to try when renaming a replaced file. If the usual name is taken, a number is
 /// appended.
 const NAMES_MAX: u32 = 1000;
@@ -52,8 +56,16 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
     let to = resolve_parents(to).map_err(|error| Failure::io("restore to", to, &error))?;
-    if let Some(before) = restore_path(&from, &to, &Survey::take(&from, &to)?)? {
-        print_line(format_args!("renamed the current version to {}", before.display()));
+    if reuse::has_room_for_clones(&from, &to)? {
+        if let Some(before) = restore_path((&from, &to), &Survey::default(), REPLACED)? {
+            print_line(format_args!("renamed the current version to {}", before.display()));
+        }
+    } else if let Some(before) = restore_path((&from, &to), &Survey::take(&from, &to)?, REPLACED_CHANGES)? {
+        reuse::unshare(&to, &before)?;
+        print_line(format_args!(
+            "a quota has no room for two versions, so {} keeps only the new and changed files of the current version",
+            before.display()
+        ));
     }
     print_line(format_args!("restored {} from the snapshot {}", to.display(), snapshot.to_string_lossy()));
     Ok(Exit::Done)
@@ -73,7 +85,7 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
         exit = Exit::Failed;
     }
     for (from, to) in std::mem::take(&mut survey.missing) {
-        match restore_path(&from, &to, &survey) {
+        match restore_path((&from, &to), &survey, REPLACED) {
             Ok(_) => {
                 restored += 1;
                 survey.add_restored(&from, &to).map_err(|error| Failure::io("read", &from, &error))?;
@@ -92,8 +104,9 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
     Ok(exit)
 }
 
-/// Restores one file or directory. Returns the new path of the version that it replaced, if any.
-fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathBuf>> {
+/// Restores one file or directory. Returns the new path of the version that it replaced, if any, which ends
+/// with `suffix`.
+fn restore_path((from, to): (&Path, &Path), survey: &Survey, suffix: &str) -> Outcome<Option<PathBuf>> {
     // Make the temporary name unique by including the time as well as the process ID. An earlier restore may
     // have had the same process ID, and may have left the user's files under its temporary name.
     let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
@@ -102,7 +115,7 @@ fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathB
     let part = resolved.with_file_name(&name);
     let discard = |error: &io::Error| discard(&part, to, error);
     copy_privately(from, &part, survey).map_err(|error| discard(&error))?;
-    move_into_place(&to.with_file_name(&name), to, discard, |to, flags| {
+    move_into_place(&to.with_file_name(&name), (to, suffix), discard, |to, flags| {
         renameat_with(CWD, &part, CWD, resolved.with_file_name(to.file_name().unwrap_or_default()), flags)
     })
 }
@@ -151,12 +164,15 @@ fn restore_failure(to: &Path, error: &io::Error) -> Failure {
     }
 }
 
-/// Copies a directory tree out of a snapshot, in two steps:
-/// 1. If a file still exists unchanged in the live tree, it is hard-linked into the copy.
+/// Copies a directory tree out of a snapshot, in three steps:
+/// 1. The live files that `survey` has found unchanged are hard-linked into the copy.
 /// 2. `cp --archive --update` copies the remaining files with their attributes. It uses copy_file_range(2),
 ///    so the copies share their data with the snapshot.
+/// 3. The policies, quotas and seals follow, which `cp` does not see.
 fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
+    let settings = Settings::find(from, to)?;
+    settings.prepare_directories()?;
     let total = count(from).saturating_sub(survey.link_reusable(from, to)?);
     let mut command = Command::new("cp");
     command.args(["--archive", "--update", "--verbose", "--no-target-directory", "--"]).arg(from);
@@ -174,6 +190,7 @@ fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     if !child.wait()?.success() {
         return Err(io::Error::other("cp failed; see its messages above"));
     }
+    settings.apply()?;
     copy_seals(from, to)
 }
 
@@ -211,7 +228,7 @@ fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
 /// the path at which that version ends up.
 fn move_into_place(
     part: &Path,
-    to: &Path,
+    (to, suffix): (&Path, &str),
     discard: impl Fn(&io::Error) -> Failure,
     rename: impl Fn(&Path, RenameFlags) -> Result<(), Errno>,
 ) -> Outcome<Option<PathBuf>> {
@@ -234,7 +251,7 @@ fn move_into_place(
     let name = to.file_name().unwrap_or_default().to_string_lossy().into_owned();
     for nth in 1..NAMES_MAX {
         let number = if nth == 1 { String::new() } else { format!("-{nth}") };
-        let before = to.with_file_name(format!("{name}.{REPLACED}{number}"));
+        let before = to.with_file_name(format!("{name}.{suffix}{number}"));
         match rename(&before, RenameFlags::NOREPLACE) {
             Ok(()) => return Ok(Some(before)),
             Err(Errno::EXIST) => {}
@@ -261,7 +278,7 @@ mod tests {
             let calls = Cell::new(0);
             let moved = move_into_place(
                 &part,
-                &to,
+                (&to, REPLACED),
                 |error| discard(&part, &to, error),
                 |to, flags| {
                     let fails = calls.replace(calls.get() + 1) == failing;

@@ -4,13 +4,17 @@
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Outcome, print_error, print_line};
 use crate::files::beneath::{self, by_descriptor};
+use crate::files::links::{Target, Tree};
+use crate::files::skipped::{OTHER_FILESYSTEM, Skipped};
 use kos_types::limits::SEAL_BATCH_MAX;
 use kos_types::xattr;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::{self, DirEntry, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) const SEAL: &str = "user.kos.seal";
@@ -21,11 +25,22 @@ struct SealWalker {
     done: u64,
     failed: u64,
     progress: Progress,
+    skipped: Skipped,
+    /// The device and inode numbers of the files that were reached through links.
+    linked: HashSet<(u64, u64)>,
 }
 
 pub(crate) fn run(args: &cli::Seal, seals: bool) -> Outcome {
     let progress = Progress::new(if seals { "sealing" } else { "unsealing" }, Unit::Items("files"));
-    let mut walker = SealWalker { seals, recursive: args.recursive, done: 0, failed: 0, progress };
+    let mut walker = SealWalker {
+        seals,
+        recursive: args.recursive,
+        done: 0,
+        failed: 0,
+        progress,
+        skipped: Skipped::default(),
+        linked: HashSet::new(),
+    };
     for path in &args.paths {
         walker.path(path);
     }
@@ -47,10 +62,10 @@ impl SealWalker {
         }
     }
 
-    /// Processes all files under `top` recursively, skipping symbolic links.
+    /// Processes all files under `top` recursively, and the files to which its symbolic links lead.
     fn walk(&mut self, top: &Path) {
-        let anchor = match beneath::anchor(top) {
-            Ok(anchor) => anchor,
+        let (anchor, tree) = match beneath::anchor(top).and_then(|anchor| Ok((anchor, Tree::new(top)?))) {
+            Ok(opened) => opened,
             Err(e) => return self.fail(top, &e.to_string()),
         };
         let mut dirs = vec![top.to_path_buf()];
@@ -60,7 +75,7 @@ impl SealWalker {
             {
                 Ok((entries, short)) => {
                     let mut files = Vec::new();
-                    entries.iter().for_each(|entry| self.entry((&dir, entry), &mut dirs, &mut files));
+                    entries.iter().for_each(|entry| self.entry(&tree, (&dir, entry), &mut dirs, &mut files));
                     self.change_all((&dir, &short), &files);
                 }
                 Err(e) => self.fail(&dir, &e.to_string()),
@@ -70,17 +85,37 @@ impl SealWalker {
 
     fn entry(
         &mut self,
+        tree: &Tree,
         (dir, entry): (&Path, &DirEntry),
         dirs: &mut Vec<PathBuf>,
         files: &mut Vec<OsString>,
     ) {
+        let shown = dir.join(entry.file_name());
         match entry.file_type() {
-            Ok(kind) if kind.is_dir() => dirs.push(dir.join(entry.file_name())),
-            Ok(_) if self.seals && is_lock_file(&entry.path()) => (),
+            Ok(kind) if kind.is_dir() && entry.metadata().is_ok_and(|found| found.dev() != tree.device) => {
+                self.skip(&shown, OTHER_FILESYSTEM);
+            }
+            Ok(kind) if kind.is_dir() => dirs.push(shown),
+            Ok(_) if self.seals && is_lock_file(&entry.path()) => {
+                self.skip(&shown, "it is an empty lock file")
+            }
             Ok(kind) if kind.is_file() => files.push(entry.file_name()),
-            Ok(_) => (),
-            Err(e) => self.fail(&dir.join(entry.file_name()), &e.to_string()),
+            Ok(kind) if kind.is_symlink() => match tree.follow(&entry.path()) {
+                Ok(Target::File(file)) if self.linked.insert((tree.device, file.metadata.ino())) => {
+                    self.count(&shown, self.file(&by_descriptor(&file.pinned)));
+                }
+                Ok(Target::File(_) | Target::Inside) => (),
+                Ok(Target::Skipped(why)) => self.skip(&shown, why),
+                Err(e) => self.fail(&shown, &e.to_string()),
+            },
+            Ok(_) => self.skip(&shown, "it is a special file"),
+            Err(e) => self.fail(&shown, &e.to_string()),
         }
+    }
+
+    fn skip(&mut self, path: &Path, why: &str) {
+        self.progress.clear();
+        self.skipped.add(path, why);
     }
 
     /// Seals or unseals files of one directory. A batch that the mount refuses is repeated file by file.

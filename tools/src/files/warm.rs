@@ -2,12 +2,16 @@
 
 use crate::cli::progress::{Progress, Unit, size};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
+use crate::files::links::{Target, Tree};
 use crate::files::seal::{SEAL, is_lock_file};
 use crate::files::sealed_cache::CacheLocations;
+use crate::files::skipped::Skipped;
 use crate::files::upstream::fetch::fetch_below;
 use crate::files::{attribute, cluster_status, locate, walk};
 use rustix::fs::{XattrFlags, setxattr};
+use std::collections::HashSet;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -37,6 +41,8 @@ pub(crate) struct Warm {
 pub(crate) struct SealedFile {
     pub(crate) path: PathBuf,
     pub(crate) size: u64,
+    /// Whether the file is outside the searched directory, and was reached through a symbolic link.
+    is_linked: bool,
 }
 
 pub(crate) fn run(args: &Warm) -> Outcome {
@@ -44,10 +50,14 @@ pub(crate) fn run(args: &Warm) -> Outcome {
     for path in &args.paths {
         find_sealed(path, &mut files)?;
     }
-    args.paths.iter().try_for_each(|path| fetch_below(path))?;
+    let linked = files.iter().filter(|file| file.is_linked).map(|file| &file.path);
+    let tops: Vec<_> = args.paths.iter().chain(linked).collect();
+    tops.iter().try_for_each(|path| fetch_below(path))?;
     if args.all {
         for path in &args.paths {
             nodes.extend(nodes_up(&locate(path)?.mount)?);
+        }
+        for path in tops {
             setxattr(path, "user.kos.near", b"all", XattrFlags::empty())
                 .map_err(|error| Failure::io("set near=all on", path, &error.into()))?;
         }
@@ -72,26 +82,41 @@ pub(crate) fn run(args: &Warm) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Appends the sealed files at or below `top`. Fails if there are none.
+/// Appends the sealed files at or below `top`, and those to which its symbolic links lead. Fails if there are none.
 pub(crate) fn find_sealed(top: &Path, files: &mut Vec<SealedFile>) -> Outcome<()> {
     locate(top)?;
     let (known, mut unsealed) = (files.len(), 0);
     let mut progress = Progress::new("listing", Unit::Items("files"));
+    let tree = Tree::new(top).map_err(|error| Failure::io("access", top, &error))?;
+    let (mut skipped, mut linked) = (Skipped::default(), HashSet::new());
     walk(top, |path, metadata| {
-        if !metadata.is_file() {
-            return Ok(());
-        }
+        let target = metadata.is_symlink().then(|| tree.follow(path)).transpose();
+        let target = target.map_err(|error| Failure::io("follow", path, &error))?;
+        let (path, metadata) = match &target {
+            None if metadata.is_file() => (path, metadata),
+            Some(Target::File(file)) if linked.insert(file.metadata.ino()) => (&*file.path, &file.metadata),
+            Some(Target::Skipped(why)) => {
+                progress.clear();
+                skipped.add(path, why);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
         if attribute(path, SEAL)?.as_deref() != Some("1") {
             unsealed += u64::from(!is_lock_file(path));
         } else if files.len() < FILES_MAX {
-            files.push(SealedFile { path: path.to_owned(), size: metadata.len() });
+            files.push(SealedFile {
+                path: path.to_owned(),
+                size: metadata.len(),
+                is_linked: target.is_some(),
+            });
         } else {
             return Err(Failure::new(format!("found more than {FILES_MAX} files; name smaller directories")));
         }
         progress.update((files.len() - known) as u64 + unsealed, 0);
         Ok(())
     })?;
-    drop(progress);
+    drop((progress, skipped));
     let (shown, word) = (top.display(), shell_quote(top.as_os_str()));
     if files.len() == known {
         return Err(Failure::new(match top.is_dir() {

@@ -311,4 +311,6 @@ pub enum UpstreamOp {
         path: String,
         extra: Option<u32>,
     },
+    /// Closes an upstream directory that uses credentials to other users, unless that has been done before.
+    Close,
 }

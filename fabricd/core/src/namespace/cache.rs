@@ -12,7 +12,7 @@ use crate::metadata_store::MetadataRead;
 use crate::quota::{self, Account};
 use crate::record::Inode;
 use crate::txn::Txn;
-use crate::{keys, read};
+use crate::{cache_tree, keys, read};
 
 /// The lowest byte limit that can be set on an upstream directory (a mirror of remote storage). It leaves
 /// room for several concurrent downloads of `PIECE_BYTES` each.
@@ -132,17 +132,22 @@ pub(crate) fn evict<T: MetadataRead>(txn: &mut Txn<'_, T>, cache: Ino, names: &[
         let remove = if inode.attr.kind == FileKind::Dir { rmdir } else { unlink };
         match remove(txn, *parent, name) {
             Err(e) if !matches!(e.kind(), Kind::NotPermitted | Kind::NotEmpty) => return Err(e),
+            Ok(removed) if removed.kind != FileKind::Dir => cache_tree::mark_incomplete(txn, cache, *parent)?,
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Advances the stored access times of files in cache directories (`Op::SetAccessTimes`).
+/// Advances the stored access times of files (`Op::SetAccessTimes`). Skips inodes that no longer exist.
 pub(crate) fn set_access_times<T: MetadataRead>(txn: &mut Txn<'_, T>, files: &[(Ino, Time)]) -> Result<()> {
     for &(ino, time) in files {
-        if let Some(mut inode) = cache_dir::entry(&txn.tables, ino)? {
-            inode.attr.atime = inode.attr.atime.max(time);
+        let mut inode = match txn.inode(ino) {
+            Err(e) if e.kind() == Kind::Stale => continue,
+            inode => inode?,
+        };
+        if inode.attr.atime < time {
+            inode.attr.atime = time;
             txn.put_inode(inode);
         }
     }

@@ -38,7 +38,7 @@ use crate::{MetadataRead, keys, read};
 
 /// The spacing between readdir positions. A new entry's position is the command's sequence number times this
 /// value. The lowest positions thus stay free for `.` and `..`.
-const COOKIE_STEP: u64 = 16;
+pub(crate) const COOKIE_STEP: u64 = 16;
 
 pub(crate) fn check_name(name: &[u8]) -> Result<()> {
     if name.len() > limits::NAME_BYTES_MAX {

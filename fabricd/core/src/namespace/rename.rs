@@ -7,7 +7,7 @@ use kos_types::{Error, FileKind, Ino, Kind, ROOT, RenameMode, Reply, Result};
 use super::{check_name, create, delete_entry, drop_link, entry, flags, put_entry, touch_dir};
 use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
-use crate::{MetadataRead, quota, read};
+use crate::{MetadataRead, cache_tree, quota, read};
 
 /// The source or the destination of a rename, as `(parent directory, file name)`.
 pub(super) type Name<'a> = (Ino, &'a Vec<u8>);
@@ -36,6 +36,7 @@ pub(crate) fn rename<T: MetadataRead>(
     if moved.attr.kind == FileKind::Dir && is_inside(txn, to.0, source.ino)? {
         return Err(Error::new(Kind::Invalid, "rename: into itself"));
     }
+    cache_tree::check_complete(&txn.tables, &moved.attr, to.1)?;
     match (mode, target) {
         (RenameMode::NoReplace, Some(_)) => Err(Error::new(Kind::Exists, "rename")),
         (RenameMode::Exchange, None) => Err(Error::new(Kind::NotFound, "rename: nothing to exchange")),
@@ -99,6 +100,7 @@ fn exchange<T: MetadataRead>(
     if other.attr.kind == FileKind::Dir && is_inside(txn, from.0, target.ino)? {
         return Err(Error::new(Kind::Invalid, "rename: into itself"));
     }
+    cache_tree::check_complete(&txn.tables, &other.attr, from.1)?;
     quota::move_into(txn, source.ino, to.0, false)?;
     quota::move_into(txn, target.ino, from.0, false)?;
     moved.tree = txn.inode(source.ino)?.tree;

@@ -7,7 +7,9 @@ use alloc::string::String;
 use kos_types::limits::SharedLimit;
 use kos_types::units;
 use kos_types::upstream::{LINKS_MAX, LinkDirection, LinkOwner, Remote, RemoteAddress};
-use kos_types::{Attr, CACHE_ROOT, EVICTABLE, Error, HOMES, Ino, Kind, ROOT, Result, UPSTREAM, xattr};
+use kos_types::{
+    Attr, CACHE_ROOT, EVICTABLE, Error, HOMES, Ino, Kind, ROOT, Result, SetAttr, UPSTREAM, xattr,
+};
 
 use super::read::subtree;
 use super::record::LinkRecord;
@@ -49,6 +51,7 @@ pub(super) fn set<T: MetadataRead>(
 ) -> Result<()> {
     let invalid = |why: String| Error::new(Kind::Invalid, why);
     let parsed: Remote = remote.parse().map_err(invalid)?;
+    let has_keys = parsed.keys.is_some();
     let refresh_secs = parse_refresh(direction, parsed).map_err(invalid)?;
     let (dir, all) = (txn.live_dir(root)?, LinkRecord::all(&txn.tables)?);
     if dir.attr.uid != owner.uid {
@@ -77,6 +80,28 @@ pub(super) fn set<T: MetadataRead>(
         (Ino(txn.seq().0 + namespace::INO_BASE), remote.trim().into(), owner.clone());
     LinkRecord { root, direction, remote, owner, since, refresh_secs, job, extra_job, synced: None }
         .store(txn);
+    if !has_keys {
+        txn.tables.delete(keys::xattr(root, xattr::CLOSED));
+    }
+    close_once(txn, root)
+}
+
+/// Whether `link` is an upstream directory that uses credentials and has never been closed to other users.
+pub fn needs_closing<T: MetadataRead>(tables: &T, link: &LinkRecord) -> Result<bool> {
+    Ok(link.direction == LinkDirection::Upstream
+        && link.remote.parse::<Remote>().is_ok_and(|remote| remote.keys.is_some())
+        && read::own_xattr(tables, link.root, xattr::CLOSED)?.is_none())
+}
+
+/// Keeps other users from downloading with the owner's credentials. The owner may open the directory again, and the
+/// mark makes that decision last.
+pub(super) fn close_once<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
+    if !needs_closing(&txn.tables, &LinkRecord::load(&txn.tables, root)?)? {
+        return Ok(());
+    }
+    let mode = Some(txn.inode(root)?.attr.mode & 0o7700);
+    namespace::set_attr(txn, root, &SetAttr { mode, ..SetAttr::default() })?;
+    txn.put_xattr(root, xattr::CLOSED, b"1");
     Ok(())
 }
 
@@ -89,7 +114,8 @@ pub(crate) fn attribute_removed<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino
 }
 
 /// Turns an upstream directory (a mirror of remote storage) into an ordinary directory whose files stay
-/// sealed (immutable). Fails unless all data has been downloaded.
+/// sealed (immutable). Fails unless all data has been downloaded. The directory then inherits its policy, and
+/// the recoder converts the data.
 fn detach<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
     let too_many = || {
         Error::new(Kind::TooLarge, format!("the directory has over {DETACHED_MAX} entries; copy it instead"))
@@ -98,11 +124,6 @@ fn detach<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
     if all.iter().any(Attr::has_unfetched_data) {
         return Err(Error::new(Kind::InUse, "some files are not fetched; run `kos fetch` first"));
     }
-    // By default, downloaded data has no redundancy. Set the durability class `scratch` explicitly, because
-    // the directory would otherwise inherit and report a class that its data does not have.
-    if all.len() > 1 && read::own_xattr(&txn.tables, root, xattr::DURABILITY)?.is_none() {
-        txn.put_xattr(root, xattr::DURABILITY, b"scratch");
-    }
     for attr in all {
         let mut inode = txn.inode(attr.ino)?;
         inode.attr.mode &= !(UPSTREAM | EVICTABLE | CACHE_ROOT);
@@ -110,6 +131,7 @@ fn detach<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
         txn.put_inode(inode);
     }
     txn.tables.delete(keys::xattr(root, xattr::CACHE));
+    txn.tables.delete(keys::xattr(root, xattr::CLOSED));
     txn.tables.delete(keys::cache_dir(root));
     quota::limit_tree(txn, root, (u64::MAX, u64::MAX))
 }

@@ -23,8 +23,8 @@ mod record;
 use kos_types::upstream::{LinkDirection, UpstreamOp};
 use kos_types::{Error, Ino, Kind, Result};
 
-pub use self::link::DETACHED_MAX;
 pub(crate) use self::link::attribute_removed;
+pub use self::link::{DETACHED_MAX, needs_closing};
 pub use self::prefetch::{Piece, PieceSource};
 pub use self::queue::FetchQueue;
 pub use self::read::{PathEnd, fetched_bytes, is_current, object, resolve, root_of, subtree};
@@ -46,6 +46,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino, op: &Upstrea
         _ if LinkRecord::load(&txn.tables, root)?.direction != LinkDirection::Upstream => {
             Err(Error::new(Kind::Invalid, "not an upstream directory"))
         }
+        UpstreamOp::Close => link::close_once(txn, root),
         UpstreamOp::Import(objects) => import::import(txn, root, objects),
         UpstreamOp::Remove(paths) => import::remove(txn, root, paths),
         UpstreamOp::Release(files) => data::release(txn, root, files),

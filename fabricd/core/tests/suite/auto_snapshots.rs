@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use kos_core::{auto_snapshots, snapshots};
-use kos_types::{FileKind, Kind, Op, ROOT, Reply, StripeId, Time};
+use kos_core::{SnapshotView, auto_snapshots, read, snapshots};
+use kos_types::xattr::{DURABILITY, STANDBY, TYPE};
+use kos_types::{Class, ExtentPut, FileKind, Kind, Op, Policy, ROOT, RenameMode, Reply, StripeId, Time};
 
 use crate::fs::Fs;
 use crate::invariants;
@@ -130,15 +131,18 @@ fn reclaimable_space_names_the_snapshot_that_frees_it() {
     let held = |fs: &Fs| {
         let (mut stripes, mut inline) = (Vec::new(), Vec::new());
         let note = |after, data| {
-            match data {
-                auto_snapshots::OldData::Stripe(id, _) => stripes.push((after, id.0)),
-                auto_snapshots::OldData::Inline(bytes) => inline.push((after, bytes)),
+            match (after, data) {
+                (Some(after), auto_snapshots::OldData::Stripe(id, _)) => stripes.push((after, id.0)),
+                (Some(after), auto_snapshots::OldData::Inline(bytes)) => inline.push((after, bytes)),
+                (None, _) => {}
             }
             Ok(())
         };
-        auto_snapshots::for_each_reclaimable(&fs.tables, note).expect("held");
+        auto_snapshots::for_each_held(&fs.tables, note).expect("held");
         (stripes, inline)
     };
+    assert_eq!(held(&fs), (vec![(1, 2)], vec![(1, 6)]), "the newest snapshot never yields");
+    assert!(take_if_due(&mut fs, MONDAY + 2 * HOUR));
     assert_eq!(held(&fs), (vec![(1, 2), (2, 3)], vec![(1, 6)]));
     // Data that a manual snapshot references is not reclaimable.
     take(&mut fs, "own");
@@ -149,4 +153,42 @@ fn reclaimable_space_names_the_snapshot_that_frees_it() {
     let oldest = auto_snapshots::names(&fs.tables).expect("names").remove(0);
     fs.run(Op::DropSnapshot { name: oldest }).expect("dropped");
     assert_eq!(held(&fs), (vec![(0, 2), (1, 3)], vec![(0, 6)]), "the first two wait for their collection");
+}
+
+#[test]
+fn automatic_snapshot_omits_and_frees_only_files_that_are_scratch_under_all_names() {
+    let mut fs = Fs::new();
+    rules(&mut fs, "hourly 9").expect("rules");
+    let tmp = fs.create(ROOT, "tmp", FileKind::Dir);
+    let [copy, typed] = ["copy", "typed"].map(|name| fs.create(tmp, name, FileKind::Dir));
+    let attributes = [(tmp, DURABILITY, "scratch"), (copy, STANDBY, "1"), (typed, TYPE, "CACHE")];
+    attributes
+        .iter()
+        .for_each(|(ino, name, value)| _ = fs.set_xattr(*ino, name, value.as_bytes()).expect("sets"));
+    // More files than one scan reads, so that a listing must continue past a page of omitted names.
+    (0..300).for_each(|number| _ = fs.create(tmp, &number.to_string(), FileKind::File));
+    let places =
+        [(tmp, "plain"), (tmp, "moved"), (tmp, "own"), (tmp, "linked"), (copy, "file"), (typed, "file")];
+    let files = places.map(|(dir, name)| fs.create(dir, name, FileKind::File));
+    for (id, ino) in (1..).map(StripeId).zip(files) {
+        let stripes = vec![(id, Policy { class: Class::Scratch, ..Policy::default() }, 9)];
+        fs.put(ino, stripes, vec![ExtentPut { off: 0, len: 9, stripe: id, at: 0 }], Vec::new())
+            .expect("commit");
+    }
+    fs.set_xattr(files[2], DURABILITY, b"disk").expect("sets");
+    fs.run(Op::Link { ino: files[3], parent: ROOT, name: "linked".into() }).expect("links");
+    assert!(take_if_due(&mut fs, MONDAY));
+
+    // Later changes of policy do not affect the snapshot.
+    fs.rename((tmp, "moved"), (ROOT, "moved"), RenameMode::Replace).expect("renames");
+    fs.set_xattr(tmp, DURABILITY, b"disk").expect("sets");
+    files.iter().for_each(|&ino| _ = fs.run(Op::Punch { ino, off: 0, len: 9 }).expect("punches"));
+    fs.run(Op::Prune { from: Vec::new(), max: 9999 }).expect("prunes");
+    assert_eq!(fs.freed, [StripeId(1), StripeId(2)]);
+    let view = SnapshotView::for_inode(&fs.tables, ROOT.in_view(1)).expect("a snapshot");
+    let listed = read::list(&view, tmp, 0, 4).expect("lists").into_iter().map(|entry| entry.name);
+    assert_eq!(Vec::from_iter(listed), ["copy", "typed", "own", "linked"].map(str::as_bytes));
+    let found = places.map(|(dir, name)| read::lookup(&view, dir, name.as_bytes()).is_ok());
+    assert_eq!(found, [false, false, true, true, true, true]);
+    invariants::check(&fs.tables);
 }

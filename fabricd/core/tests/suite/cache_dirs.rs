@@ -75,12 +75,14 @@ fn eviction_checks_each_name_and_frees_data_despite_a_snapshot() {
     let (cache, other) = (new_cache(&mut fs, "cache"), new_cache(&mut fs, "other"));
     let [inside, outside] = [cache, ROOT].map(|dir| fs.create(dir, "file", FileKind::File));
     fs.commit(inside, StripeId(1), 100, &[(0, 100, 0)]).expect("a commit");
-    fs.run(Op::TakeSnapshot { name: "snapshot".into() }).expect("a snapshot");
     let time = Time { secs: 999, nanos: 0 };
-    fs.run(Op::SetAccessTimes { files: vec![(inside, time), (outside, time)] }).expect("access times");
+    fs.run(Op::SetAccessTimes { files: vec![(Ino(9999), time), (outside, time)] }).expect("access times");
+    fs.run(Op::TakeSnapshot { name: "snapshot".into() }).expect("a snapshot");
+    fs.run(Op::SetAccessTimes { files: vec![(inside, time), (outside, Time::default())] })
+        .expect("access times");
     assert_eq!(
         [inside, outside].map(|ino| read::inode(&fs.tables, ino).expect("a file").attr.atime == time),
-        [true, false]
+        [true, true]
     );
     assert_eq!(
         error(fs.run(Op::Clone { from: inside, from_off: 0, to: outside, to_off: 0, len: 1 })),

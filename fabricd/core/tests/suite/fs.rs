@@ -94,7 +94,7 @@ impl Fs {
         self.put(ino, Vec::new(), Vec::new(), inline)
     }
 
-    fn put(
+    pub(crate) fn put(
         &mut self,
         ino: Ino,
         stripes: Vec<(StripeId, Policy, u64)>,

@@ -4,7 +4,7 @@
 use kos_core::upstream::{self, LinkRecord};
 use kos_core::{MetadataRead, SnapshotView, keys, read};
 use kos_types::upstream::{FilledPiece, LinkDirection, LinkOwner, RemoteObject, UpstreamOp};
-use kos_types::xattr::{CACHE, DURABILITY, SEAL, UPSTREAM};
+use kos_types::xattr::{CACHE, SEAL, UPSTREAM};
 use kos_types::{Cred, FileKind, Ino, Kind, Op, ROOT, RenameMode, Reply, Result, Source, Time};
 
 use crate::fs::Fs;
@@ -189,7 +189,7 @@ fn files_become_ordinary_only_when_all_are_fetched() {
     [snapshot("before"), detach, snapshot("after")]
         .into_iter()
         .for_each(|op| _ = fs.run(op).expect("succeeds"));
-    assert_eq!(read::xattr(&fs.tables, root, DURABILITY), Ok(b"scratch".into()));
+    assert_eq!(kos_core::policy::of(&fs.tables, file), Ok(kos_types::Policy::default()));
     fs.unlink(read::parent(&fs.tables, file).expect("a parent"), "file").expect("unlinks");
     fs.run(Op::Reap { ino: file }).expect("frees");
     let [before, after] =

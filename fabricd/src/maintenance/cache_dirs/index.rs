@@ -8,11 +8,12 @@ use kos_core::cache_dir::{self, CacheDir};
 use kos_core::cache_eviction::{
     EMPTY_DIR_AGE, EvictionGoal, EvictionReason, UseOrder, is_protected, micros, stored_use,
 };
-use kos_core::read;
-use kos_types::Op;
+use kos_core::{cache_tree, read};
 use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::upstream::UpstreamOp;
-use kos_types::{APPEND_ONLY, Attr, EvictedName, FileKind, IMMUTABLE, Ino, Kind, Result};
+use kos_types::{
+    APPEND_ONLY, Attr, Error, EvictedName, FileKind, IMMUTABLE, Ino, Kind, Op, RenameMode, Result,
+};
 
 use crate::committer::{NodeState, now};
 use crate::storage::cache_dirs::{BATCH_NAMES_MAX, CacheCounters, EvictionHooks};
@@ -40,6 +41,16 @@ impl EvictionBatch {
     }
 }
 
+/// The outcome of an attempt to evict a moved tree.
+#[derive(PartialEq, Eq)]
+enum TreeEviction {
+    Begun,
+    /// Another file of the tree was used more recently. All its files now have that place in the order.
+    Postponed,
+    /// A file of the tree must not be evicted.
+    Blocked,
+}
+
 pub(super) struct CacheIndex<'a> {
     node: &'a NodeState,
     hooks: &'a dyn EvictionHooks,
@@ -52,6 +63,8 @@ pub(super) struct CacheIndex<'a> {
     unloaded: VecDeque<(Ino, u64)>,
     /// The files that must be evicted because their data is lost.
     pub(super) lost: BTreeSet<Ino>,
+    /// The trees that have lost their names, and whose entries must be deleted before anything else.
+    evicted_trees: VecDeque<(Ino, EvictionReason)>,
     pub(super) goal: EvictionGoal,
     pub(super) counters: CacheCounters,
 }
@@ -66,6 +79,7 @@ impl<'a> CacheIndex<'a> {
             dirs: UseOrder::default(),
             unloaded: VecDeque::from([(cache.root, 0)]),
             lost: BTreeSet::new(),
+            evicted_trees: VecDeque::new(),
             goal: EvictionGoal::default(),
             counters: CacheCounters::default(),
         }
@@ -93,7 +107,14 @@ impl<'a> CacheIndex<'a> {
             };
             loaded += entries.len().max(1);
             self.unloaded.extend(entries.last().map(|last| (dir, last.cookie)));
-            entries.iter().for_each(|entry| _ = self.record(&entry.attr, stored_use(&entry.attr, now)));
+            for entry in entries {
+                self.record(&entry.attr, stored_use(&entry.attr, now));
+                if entry.attr.kind == FileKind::Dir && entry.name == cache_tree::evicted_name(entry.attr.ino)
+                {
+                    // Finish an eviction that was interrupted.
+                    self.evicted_trees.push_back((entry.attr.ino, EvictionReason::Limit));
+                }
+            }
         }
         Ok(())
     }
@@ -119,11 +140,23 @@ impl<'a> CacheIndex<'a> {
     /// Evicts one batch of files and directories. Returns the number of directory entries in the batch.
     pub(super) fn evict_batch(&mut self, now: u64) -> Result<u32> {
         let mut batch = EvictionBatch::default();
-        self.choose_lost_files(&mut batch, now)?;
-        if batch.names.is_empty() {
-            self.choose_oldest_files(&mut batch, now)?;
+        if self.evicted_trees.is_empty() {
+            self.choose_lost_files(&mut batch, now)?;
+            while batch.names.is_empty()
+                && self.evicted_trees.is_empty()
+                && self.choose_oldest_files(&mut batch, now)?
+            {}
+            self.choose_empty_dirs(&mut batch, now)?;
         }
-        self.choose_empty_dirs(&mut batch, now)?;
+        while batch.names.is_empty()
+            && let Some(&(top, reason)) = self.evicted_trees.front()
+        {
+            self.choose_entries_of(top, &mut batch, reason)?;
+            if batch.names.is_empty() {
+                // Any entries that must stay for now are later evicted one by one.
+                self.evicted_trees.pop_front();
+            }
+        }
         if batch.names.is_empty() {
             return Ok(0);
         }
@@ -158,36 +191,146 @@ impl<'a> CacheIndex<'a> {
 
     fn choose_lost_files(&mut self, batch: &mut EvictionBatch, now: u64) -> Result<()> {
         for ino in self.lost.iter().copied().take(batch.room()).collect::<Vec<_>>() {
-            match self.attr(ino)? {
-                _ if batch.room() == 0 => break,
-                Some(attr) if self.try_add(batch, &attr, Some(EvictionReason::Lost), now)? => {}
-                // The file was deleted, or cannot be evicted yet. If it still exists, a later scan for lost
-                // data finds it again.
-                _ => _ = self.lost.remove(&ino),
+            if batch.room() == 0 {
+                break;
+            }
+            let is_chosen = match (self.attr(ino)?, self.moved_tree_of(ino)?) {
+                (Some(_), Some(top)) => {
+                    self.evict_tree(&top, (u64::MAX, EvictionReason::Lost), now)? == TreeEviction::Begun
+                }
+                (Some(attr), None) => self.try_add(batch, &attr, Some(EvictionReason::Lost), now)?,
+                (None, _) => false,
+            };
+            // The file was deleted, or cannot be evicted yet. If it still exists, a later scan for lost data
+            // finds it again.
+            if !is_chosen {
+                self.lost.remove(&ino);
             }
         }
         Ok(())
     }
 
-    fn choose_oldest_files(&mut self, batch: &mut EvictionBatch, now: u64) -> Result<()> {
-        let (mut goal, mut gone, mut skipped) = (self.goal, Vec::new(), Vec::new());
-        for (used, ino) in self.files.oldest_first().take(ROUND_INODES_MAX) {
-            if goal.is_met(used) || batch.room() == 0 {
+    /// Returns true if a tree has moved back in the order, so that another call may find other files.
+    fn choose_oldest_files(&mut self, batch: &mut EvictionBatch, now: u64) -> Result<bool> {
+        let (mut goal, mut has_postponed) = (self.goal, false);
+        let due = self.files.oldest_first().take_while(|&(used, _)| !goal.is_met(used));
+        for (used, ino) in due.take(ROUND_INODES_MAX).collect::<Vec<_>>() {
+            if goal.is_met(used) || batch.room() == 0 || !self.evicted_trees.is_empty() {
                 break;
             }
+            if self.files.last_use(ino) != Some(used) {
+                continue;
+            }
             let Some(attr) = self.attr(ino)? else {
-                gone.push(ino);
+                self.forget(ino);
                 continue;
             };
-            match goal.reason(used, attr.bytes) {
-                Some(reason) if self.try_add(batch, &attr, Some(reason), now)? => goal.deduct(attr.bytes),
-                _ => skipped.push(ino),
+            let tree = self.moved_tree_of(ino)?;
+            // An empty file stands for its whole tree.
+            let reason = goal.reason(used, attr.bytes.max(tree.is_some().into()));
+            if let Some((top, reason)) = tree.zip(reason) {
+                has_postponed |= self.evict_tree(&top, (used, reason), now)? == TreeEviction::Postponed;
+            } else if reason.is_some() && self.try_add(batch, &attr, reason, now)? {
+                goal.deduct(attr.bytes);
+            } else {
+                // Treat a skipped file as just used, so that the next round gets to the files behind it.
+                self.files.record(ino, now);
             }
         }
-        gone.into_iter().for_each(|ino| self.forget(ino));
-        // Treat the skipped files as just used, so that the next round gets to the files behind them.
-        skipped.into_iter().for_each(|ino| _ = self.files.record(ino, now));
-        Ok(())
+        Ok(has_postponed)
+    }
+
+    /// Returns the top of a [moved tree](cache_tree) in which the inode has a name.
+    fn moved_tree_of(&self, ino: Ino) -> Result<Option<EvictedName>> {
+        if self.cache.is_upstream {
+            return Ok(None);
+        }
+        let db = &*self.node.db;
+        let names = cache_dir::names(db, ino, BATCH_NAMES_MAX)?;
+        names
+            .iter()
+            .find_map(|name| cache_tree::enclosing(db, self.cache.root, name.parent).transpose())
+            .transpose()
+    }
+
+    /// Takes away the name of a moved tree and queues its entries, unless the tree was used after the time `used`.
+    fn evict_tree(
+        &mut self,
+        top: &EvictedName,
+        (used, reason): (u64, EvictionReason),
+        now: u64,
+    ) -> Result<TreeEviction> {
+        let (db, mut files) = (&*self.node.db, Vec::new());
+        let (mut last_use, mut is_blocked) = (0, false);
+        cache_tree::walk(db, top.ino, |_, entry| {
+            let attr = entry.attr;
+            is_blocked |= attr.mode & (IMMUTABLE | APPEND_ONLY) != 0 || self.hooks.has_writer(attr.ino);
+            if attr.kind != FileKind::Dir {
+                last_use =
+                    last_use.max(self.files.last_use(attr.ino).unwrap_or_else(|| stored_use(&attr, now)));
+                files.push(attr.ino);
+            }
+            Ok(true)
+        })?;
+        let (outcome, time) = if last_use > used {
+            (TreeEviction::Postponed, last_use)
+        } else if is_blocked || !self.rename_for_eviction(top)? {
+            (TreeEviction::Blocked, now)
+        } else {
+            self.evicted_trees.push_back((top.ino, reason));
+            return Ok(TreeEviction::Begun);
+        };
+        files.into_iter().for_each(|ino| _ = self.files.record(ino, time));
+        Ok(outcome)
+    }
+
+    /// Returns false if the tree has been moved meanwhile, or may not be renamed.
+    fn rename_for_eviction(&self, top: &EvictedName) -> Result<bool> {
+        let &EvictedName { parent, ref name, ino } = top;
+        let rename = || {
+            if read::lookup(&*self.node.db, parent, name)?.ino != ino {
+                return Err(Error::new(Kind::NotFound, "evict: the tree was replaced"));
+            }
+            let (name, new_name, mode) = (name.clone(), cache_tree::evicted_name(ino), RenameMode::NoReplace);
+            self.node.propose(Op::Rename { parent, name, new_parent: parent, new_name, mode }).map(drop)
+        };
+        match self.hooks.change_dirs(&[parent, ino], &rename) {
+            Err(e)
+                if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::Exists | Kind::NotPermitted) =>
+            {
+                Ok(false)
+            }
+            renamed => renamed.map(|()| true),
+        }
+    }
+
+    /// Chooses files and empty directories of an evicted tree, and finally its top.
+    fn choose_entries_of(&self, top: Ino, batch: &mut EvictionBatch, reason: EvictionReason) -> Result<()> {
+        let db = &*self.node.db;
+        let mut add = |name: EvictedName, attr: Attr| {
+            let is_dir = attr.kind == FileKind::Dir;
+            let is_removable = attr.mode & (IMMUTABLE | APPEND_ONLY) == 0
+                && if is_dir { read::is_empty_dir(db, attr.ino)? } else { !self.hooks.has_writer(attr.ino) };
+            if is_removable && self.allows_removal(name.parent)? {
+                batch.names.push(name);
+                batch.inodes.push((attr, (!is_dir).then_some(reason)));
+            }
+            Ok(batch.room() > 0)
+        };
+        if let Some((name, attr)) = cache_dir::names(db, top, 1)?.pop().zip(self.attr(top)?) {
+            add(name, attr)?;
+        }
+        cache_tree::walk(db, top, |parent, entry| {
+            add(EvictedName { parent, name: entry.name, ino: entry.attr.ino }, entry.attr)
+        })
+    }
+
+    /// Whether a directory still exists, and its flags allow the removal of entries.
+    fn allows_removal(&self, dir: Ino) -> Result<bool> {
+        match read::inode(&*self.node.db, dir) {
+            Err(e) if e.kind() == Kind::Stale => Ok(false),
+            dir => Ok(dir?.attr.mode & (IMMUTABLE | APPEND_ONLY) == 0),
+        }
     }
 
     fn choose_empty_dirs(&mut self, batch: &mut EvictionBatch, now: u64) -> Result<()> {
@@ -197,6 +340,7 @@ impl<'a> CacheIndex<'a> {
                 None => self.forget(ino),
                 Some(attr)
                     if read::is_empty_dir(&*self.node.db, ino)?
+                        && self.moved_tree_of(ino)?.is_none()
                         && self.try_add(batch, &attr, None, now)? => {}
                 Some(_) => _ = self.dirs.record(ino, now),
             }
@@ -218,10 +362,8 @@ impl<'a> CacheIndex<'a> {
         }
         let names = cache_dir::names(&*self.node.db, attr.ino, batch.room())?;
         for name in &names {
-            match read::inode(&*self.node.db, name.parent) {
-                Ok(dir) if dir.attr.mode & (IMMUTABLE | APPEND_ONLY) == 0 => {}
-                Err(e) if e.kind() != Kind::Stale => return Err(e),
-                _ => return Ok(false),
+            if !self.allows_removal(name.parent)? {
+                return Ok(false);
             }
         }
         batch.names.extend(names);

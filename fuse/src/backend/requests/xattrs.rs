@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::thread;
 
-use kos_types::lease::{LeaseSpec, Mode};
+use kos_types::lease::{LeaseSpec, Mode, Span};
 use kos_types::upstream::{CALL_XATTR, LinkDirection};
 use kos_types::{APPEND_ONLY, Fabric, IMMUTABLE, Ino, Kind, XattrMode, xattr};
 
@@ -14,11 +14,13 @@ use super::{FuseResult, ReplyFn, RequestContext, RequestHandler, XattrReply, ups
 use crate::control;
 use crate::fs::Fs;
 use crate::jobs::CONFINE;
-use crate::leases::whole_file;
+use crate::leases::{KernelNotification, whole_file};
 
 /// The supported inode flags. Each tuple holds the flag's bit in linux/fs.h, its bit in a kosfs inode's mode,
 /// and its letter in chattr(1).
 const FLAGS: [(u32, u32, u8); 2] = [(0x10, IMMUTABLE, b'i'), (0x20, APPEND_ONLY, b'a')];
+/// The process names of the programs that copy all of a source's extended attributes.
+const COPYING_TOOLS: [&str; 6] = ["cp", "mv", "rsync", "tar", "bsdtar", "rclone"];
 
 impl<F: Fabric + 'static> RequestHandler<F> {
     /// Handles SETXATTR with the given setxattr(2) flags.
@@ -49,6 +51,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 drop(timeout);
             });
         }
+        // An archive or a copy on another filesystem can carry these attributes. An error would fail the whole copy.
+        if xattr::is_setting(name) && context.caller.runs_one_of(&COPYING_TOOLS) {
+            return reply(map_errno(self.fs.skip_copied_setting(node, name)));
+        }
         let reply = audited(self.xattr_action((node, name), Some(value), context), reply);
         let mode = match flags {
             0 => XattrMode::Any,
@@ -69,11 +75,21 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let run = move |fs: &Arc<Fs<F>>| {
             retrying(fs, leases(want), reply, move |fs, leased, reply| {
                 let (_timeout, _current) = (&timeout, once.enter());
-                let set = |()| match LinkDirection::of_xattr(&name) {
+                let link = LinkDirection::of_xattr(&name);
+                let set = |()| match link {
                     Some(direction) => fs.link_dir(node, direction, (&value, mode), context.caller),
-                    None => fs.set_xattr(node, &name, (&value, mode), context.uid()),
+                    None => fs
+                        .clear_setgid_for_acl(node, &name, context.caller)
+                        .and_then(|()| fs.set_xattr(node, &name, (&value, mode), context.uid())),
                 };
-                unless_fenced(leased.and_then(set), reply, |reply, done| reply(map_errno(done)))
+                unless_fenced(leased.and_then(set), reply, |reply, done| {
+                    if done.is_err() || link != Some(LinkDirection::Upstream) {
+                        return reply(map_errno(done));
+                    }
+                    // The leader may have closed the directory, and the kernel checks access with its cached mode.
+                    let invalidation = KernelNotification::Invalidate(Span::ALL);
+                    fs.leases.notify_then(node, invalidation, Box::new(move || reply(Ok(()))));
+                })
             });
         };
         if !is_quota {
@@ -142,11 +158,6 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     ) {
         if let Err(e) = self.check_attr_change(node, context) {
             return reply(Err(errno(&e)));
-        }
-        // `rsync -X` removes every attribute that its source lacks, and a source on another filesystem lacks all of
-        // these. An error would fail the whole copy.
-        if (xattr::is_quota(name) || xattr::is_policy(name)) && context.caller.runs("rsync") {
-            return reply(map_errno(self.fs.keep_xattr_from_rsync(node, name)));
         }
         let reply = audited(self.xattr_action((node, name), None, context), reply);
         let (timeout, once, name) = (self.start_timeout(context), self.exactly_once(context), name.to_vec());

@@ -4,8 +4,9 @@
 use crate::files::beneath::{self, by_descriptor};
 use crate::files::layout::FileLayout;
 use crate::files::restore::reuse::have_same_contents;
+use crate::files::split_names;
 use kos_types::limits::XATTR_VALUE_BYTES_MAX;
-use kos_types::xattr::{SEAL, SEALED, is_policy};
+use kos_types::xattr::{SEAL, SEALED, SETTINGS, is_policy};
 use rustix::fs::{
     CWD, Mode, OFlags, RenameFlags, XattrFlags, copy_file_range, flistxattr, fremovexattr, fsetxattr,
     getxattr, open, renameat_with,
@@ -185,8 +186,8 @@ pub(super) fn value(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
 fn names(file: &File) -> io::Result<Vec<Vec<u8>>> {
     let mut list = vec![0_u8; XATTR_VALUE_BYTES_MAX];
     let len = flistxattr(file, &mut list[..])?;
-    let mut names: Vec<_> =
-        list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect();
+    let settings = value(&by_descriptor(file), SETTINGS.as_bytes())?.unwrap_or_default();
+    let mut names = [split_names(&list[..len], 0), split_names(&settings, b'\n')].concat();
     names.sort_unstable_by(|one, other| other.cmp(one));
     Ok(names)
 }

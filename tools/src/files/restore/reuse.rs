@@ -1,15 +1,15 @@
-//! Finds the live files that have not changed since a snapshot. A restore hard-links these files instead of
-//! copying them. This has two benefits. A file's other hard links still refer to the restored file, and
-//! quotas do not count the file twice.
+//! Finds the live files that have not changed since a snapshot. A restore links such a file instead of cloning it in
+//! two cases: to bring back a deleted name of the file, and if a quota has no room for a clone.
 
 use crate::cli::{Failure, Outcome};
 use crate::files::layout::FileLayout;
 use crate::files::snap::have_same_attributes;
 use crate::files::snapshot_paths::is_missing;
+use crate::files::{beneath, quota, walk};
 use kos_types::Ino;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, BufReader, ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -43,6 +43,45 @@ pub(super) fn refusal(path: &Path, old: &Metadata, new: &Metadata) -> Option<Str
     (is_taken_over && rustix::process::geteuid().is_root()).then(|| {
         let (path, before, now) = (path.display(), old.uid(), new.uid());
         format!("{path} was a closed directory of user {before}, and now belongs to user {now}; restore its files with --to")
+    })
+}
+
+/// Whether the quotas allow a clone of the snapshot's `from` beside the directory `to`. Also true if `to` is not a
+/// directory of the same filesystem, because no file could be reused then.
+pub(super) fn has_room_for_clones(from: &Path, to: &Path) -> Outcome<bool> {
+    let device = |path| fs::symlink_metadata(path).ok().filter(Metadata::is_dir).map(|dir| dir.dev());
+    let Some(parent) = to.parent().filter(|_| device(to).is_some() && device(to) == device(from)) else {
+        return Ok(true);
+    };
+    let (user, mut added, mut linked) = (rustix::process::geteuid(), HashMap::new(), HashSet::new());
+    walk(from, |_, found| {
+        if found.is_dir() || found.nlink() == 1 || linked.insert(found.ino()) {
+            let (bytes, inodes) =
+                added.entry(if user.is_root() { found.uid() } else { user.as_raw() }).or_insert((0, 0));
+            *bytes += if found.is_file() { found.blocks() * 512 } else { 0 };
+            *inodes += 1;
+        }
+        Ok(())
+    })?;
+    quota::has_room(parent, &added)
+}
+
+/// Removes the names in the replaced directory `before` of the files that the restored directory has taken over. Saving
+/// under such a name would change the restored file.
+pub(super) fn unshare(restored: &Path, before: &Path) -> Outcome<()> {
+    let mut shared = HashSet::new();
+    walk(restored, |_, found| {
+        shared.extend((found.is_file() && found.nlink() > 1).then(|| found.ino()));
+        Ok(())
+    })?;
+    let failed = |path: &Path, error| Failure::io("remove the restored file's second name", path, &error);
+    let anchor = beneath::canonical_entry(before).and_then(|dir| beneath::pin(&dir));
+    let anchor = anchor.map_err(|error| failed(before, error))?;
+    walk(before, |path, found| match path.strip_prefix(before) {
+        Ok(relative) if shared.contains(&found.ino()) => beneath::entry(&anchor, relative)
+            .and_then(|name| fs::remove_file(&*name))
+            .map_err(|error| failed(path, error)),
+        _ => Ok(()),
     })
 }
 

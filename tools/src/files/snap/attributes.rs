@@ -1,13 +1,14 @@
 //! Reads and applies an inode's owner, mode, timestamps, extended attributes and seal.
 
 use super::stream::{Attributes, Time};
+use crate::files::attribute_names;
 use crate::files::beneath::{by_descriptor, pin};
 use crate::files::seal::SEAL;
 use kos_types::limits::XATTR_VALUE_BYTES_MAX;
 use kos_types::xattr::{self, NEAR, PIN, SEALED, TIER, TYPE};
 use rustix::fs::{
-    AtFlags, CWD, Gid, Timespec, Timestamps, Uid, XattrFlags, chownat, lgetxattr, llistxattr, lremovexattr,
-    lsetxattr, utimensat,
+    AtFlags, CWD, Gid, Timespec, Timestamps, Uid, XattrFlags, chownat, lgetxattr, lremovexattr, lsetxattr,
+    utimensat,
 };
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -30,13 +31,7 @@ fn is_cluster_specific(name: &[u8]) -> bool {
 }
 
 fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
-    // Allocate room for the longest possible list of attribute names. The kernel applies the same size limit
-    // to this list as to one attribute value.
-    let mut list = vec![0; XATTR_VALUE_BYTES_MAX];
-    let len = llistxattr(path, &mut list[..])?;
-    let names =
-        list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_cluster_specific(name));
-    Ok(names.map(<[u8]>::to_vec).collect())
+    Ok(attribute_names(path)?.into_iter().filter(|name| !is_cluster_specific(name)).collect())
 }
 
 pub(super) fn value(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {

@@ -5,7 +5,7 @@
 use super::helper;
 use super::wait::{LinkWatcher, POLL};
 use crate::cli::progress::{Progress, Unit};
-use crate::cli::{Failure, Outcome, print_error};
+use crate::cli::{Failure, Outcome, print_error, shell_quote};
 use crate::files::{attribute, locate};
 use kos_link::calls::{self, Batch};
 use kos_link::export::StateFile;
@@ -141,7 +141,7 @@ impl LinkTarget {
             (None, Some(_)) => format!("{value} keys={name}"),
             _ => value.to_owned(),
         };
-        let mut is_set = false;
+        let (mut is_set, permissions) = (false, self.dir.metadata()?.permissions());
         let mut attempt = |keys: Option<&Keys>| {
             self.save_and_set(&value, &name, keys, &mut is_set)?;
             let summary = LinkWatcher::new(&self.dir)?.first_pass()?;
@@ -177,7 +177,14 @@ impl LinkTarget {
             report_undo(&self.keys_dir.path(&name), restored);
         }
         if result.is_err() && is_set {
-            report_undo(&self.path, self.value.as_ref().map_or_else(|| self.unlink(), |old| self.set(old)));
+            let undone = self.value.as_ref().map_or_else(|| self.unlink(), |old| self.set(old));
+            report_undo(&self.path, undone.and_then(|()| self.dir.set_permissions(permissions)));
+        } else if result.is_ok() && self.dir.metadata()?.permissions() != permissions {
+            let word = shell_quote(self.path.as_os_str());
+            print_error(format_args!(
+                "the directory is private, because it uses your credentials or network settings; \
+                 `chmod 755 {word}` lets all users read its files"
+            ));
         }
         result
     }
