@@ -4,6 +4,8 @@
 //! The committer collects the commands of concurrent callers into a group. `kos_core` computes the group's
 //! changes. The committer writes them to the metadata store before it starts the next group.
 
+mod timers;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,7 +13,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::clock::ClockReading;
 use kos_core::cluster::roles::{self, Handicap};
-use kos_core::timers::ClockUpdate;
 use kos_core::upstream::LinkRecord;
 use kos_core::visibility;
 use kos_core::{MetadataRead, Overlay, backlog, keys, read, truncation};
@@ -24,7 +25,6 @@ use kos_types::{
     Recode, Reply, Result, SessionId, Share, StripeId, Time, lock,
 };
 
-use crate::clock;
 use crate::counters::Counters;
 use crate::crashes;
 use crate::events::EventLog;
@@ -260,47 +260,6 @@ impl NodeState {
             Ok(reply)
         };
         ran.into_iter().map(end).collect()
-    }
-
-    /// Makes the stored timers refer to the current wall clock. The caller must hold the commit lock.
-    fn follow_clock(&self, by: WriteThread) -> Result<()> {
-        let now = clock::read();
-        let marked = *lock(&self.clock_mark);
-        if marked.is_some_and(|marked| marked.covers(now)) {
-            return Ok(());
-        }
-        let update = kos_core::timers::follow(&*self.db, marked, now).unwrap_or_else(|e| {
-            // One damaged record must not stop every command.
-            kos_types::log!("fabricd: cannot adjust timers to the clock: {e}; they may end early or late");
-            ClockUpdate::mark_only(now)
-        });
-        let written = self.db.write_by(by, update.changes);
-        // A failed write may yet take effect. Only the stored mark then shows whether the timers have moved.
-        *lock(&self.clock_mark) = written.is_ok().then_some(now);
-        if let Some(step) = update.step {
-            if marked.is_some() {
-                kos_types::log!(
-                    "fabricd: the clock has jumped by {} seconds; adjusting timers",
-                    step.to - step.from
-                );
-            }
-            self.changed_jobs.mark_all();
-            self.changed_jobs_for_index.mark_all();
-            self.update_settings();
-        }
-        written
-    }
-
-    /// Keeps the stored timers in step with the clock while no commands arrive. Without timers, an idle server writes
-    /// nothing.
-    pub(crate) fn keep_time(&self, has_started_jobs: bool) -> Result<()> {
-        let is_marked = lock(&self.clock_mark).is_some_and(|marked| marked.covers(clock::read()));
-        let has_windows = || self.stripes.maintenance.open().iter().any(|window| window.until.is_some());
-        if is_marked || !(has_started_jobs || has_windows()) {
-            return Ok(());
-        }
-        // Any command makes the committer follow the clock.
-        self.propose(Op::Collected { stripes: Vec::new() }).map(drop)
     }
 
     /// Checks that the metadata may grow. A leader whose disk is full continues if it is about to pass the leadership

@@ -24,6 +24,7 @@ mod ranges;
 mod read_leases;
 mod readers;
 mod recall;
+mod recall_deadlines;
 mod reclaim;
 mod restarts;
 mod slow_files;

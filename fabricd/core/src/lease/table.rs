@@ -153,9 +153,6 @@ pub enum LeaseAction {
 /// because the waits may concern other files. It lets the mount take as long as the requests that wait for it.
 pub(super) const RECALL_EXTENSIONS: u64 = 11;
 
-/// A request that the leader needs this many microseconds for may be the reason why its mount is late with a recall.
-const SLOW_REQUEST: u64 = 500_000;
-
 /// A deadline that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
 
@@ -208,7 +205,7 @@ pub(super) struct LeaseSession {
     /// True if the session's mount understands [`ToClient::Flush`].
     pub(super) supports_flush: bool,
     /// When the leader began each of the mount's requests that are waiting for storage.
-    storage_waits: Vec<u64>,
+    pub(super) storage_waits: Vec<u64>,
     /// See [`LeaseEvent::SlowFiles`].
     pub(super) slow_files: Vec<(Ino, u64)>,
 }
@@ -430,37 +427,6 @@ impl LeaseTable {
         }
     }
 
-    /// Records that the leader has begun a mount's request that waits for storage. The mount's recalls may depend on that
-    /// request, so they do not expire while it is slow.
-    pub fn begin_storage_wait(&mut self, now: u64, session: SessionId) {
-        self.sessions.entry(session).and_modify(|entry| entry.storage_waits.push(now));
-    }
-
-    /// Ends the wait that `began` at that time. The timers of the mount's recalls restart if the wait was long, or if it
-    /// has `stored_stripe`, which shows that a flush is making progress.
-    pub fn end_storage_wait(&mut self, now: u64, session: SessionId, began: u64, stored_stripe: bool) {
-        // The session may have been reopened meanwhile.
-        if let Some(entry) = self.sessions.get_mut(&session)
-            && let Some(at) = entry.storage_waits.iter().position(|&other| other == began)
-        {
-            entry.storage_waits.swap_remove(at);
-        }
-        if stored_stripe || now >= began + SLOW_REQUEST {
-            let deadline = now.saturating_add(self.limits.recall);
-            for recall in self.recalls.values_mut().filter(|recall| recall.session == session) {
-                recall.deadline = recall.deadline.max(recall.deadline_max.min(deadline));
-            }
-        }
-    }
-
-    /// Returns the time at which a recall becomes overdue.
-    fn due(&self, recall: &OutstandingRecall) -> u64 {
-        let is_slow = |&began: &u64| began + SLOW_REQUEST <= recall.deadline;
-        let waits =
-            self.sessions.get(&recall.session).is_some_and(|entry| entry.storage_waits.iter().any(is_slow));
-        if waits { recall.deadline_max } else { recall.deadline }
-    }
-
     /// Returns the time at which the next [`LeaseEvent::Tick`] is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
@@ -530,11 +496,6 @@ impl LeaseTable {
     /// queued request is granted until all mounts have done so.
     pub(super) fn has_unreported_leases(&self) -> bool {
         self.sessions.values().any(|s| s.has_unreported_leases)
-    }
-
-    /// Returns the time by which `session` must acknowledge a recall that is sent now.
-    pub(super) fn recall_deadline(&self, now: u64, session: SessionId) -> u64 {
-        if self.is_in_process(session) { NEVER } else { now + self.limits.recall }
     }
 
     pub(super) fn is_live(&self, session: SessionId) -> bool {
