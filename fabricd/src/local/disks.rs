@@ -55,6 +55,7 @@ pub(crate) fn start<O: ShardOwner>(
         last_index_scan: None,
     };
     Worker::start("disks", move |stop| {
+        watcher.make_private();
         let mut pause = PERIOD;
         while stop.sleep(pause) {
             let done = watcher.round(stop);
@@ -147,19 +148,31 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         };
         let added = &numbers(&list) - &numbers(&self.disks);
         self.disks = list;
+        self.make_private();
         self.distribute_list();
         identity::assign(db, tiers, &added)?;
         fault::at(fault::DISK_LIST_APPLIED).map_err(|e| Error::io("disks: taken", &e))
     }
 
+    fn works(&self, disk: &Disk) -> bool {
+        let places = self.node.shards().tiers.shard_dirs();
+        places.iter().any(|place| disk.shard_dirs.contains(&place.number) && place.failed.is_none())
+    }
+
+    /// Closes all working data directories to other users.
+    fn make_private(&self) {
+        for disk in self.disks.all().iter().filter(|disk| !disk.is_removed() && self.works(disk)) {
+            let dir = disk.dir.clone();
+            if let Err(e) = run_with_timeout(move || disks::make_private(&dir)) {
+                self.node.events().add("failed", &e.to_string());
+            }
+        }
+    }
+
     /// Writes the disk list to every other working data directory, so that it survives the loss of the first
     /// directory.
     fn distribute_list(&self) {
-        let places = self.node.shards().tiers.shard_dirs();
-        let works = |disk: &&Disk| {
-            places.iter().any(|place| disk.shard_dirs.contains(&place.number) && place.failed.is_none())
-        };
-        for disk in self.disks.secondaries().filter(works) {
+        for disk in self.disks.secondaries().filter(|disk| self.works(disk)) {
             let (list, dir) = (self.disks.clone(), disk.dir.clone());
             if let Err(e) = run_with_timeout(move || list.write_secondary(&dir)) {
                 kos_types::log!(

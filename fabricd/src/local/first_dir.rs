@@ -88,6 +88,7 @@ pub(crate) fn fail_over(node: &impl ShardOwner, first: &Path) -> bool {
 /// daemon's log there.
 pub(crate) fn enter(given: &[PathBuf]) -> io::Result<PathBuf> {
     let first = first_dir::settle(given)?;
+    kos_types::ignore_not_found(kos_rpc::disks::make_private(&first))?;
     if let Some(named) = given.first().filter(|named| **named != first) {
         kos_types::flush_log();
         std::fs::create_dir_all(first.join("log"))?;

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -203,4 +204,20 @@ fn smartd_hook_drains_only_the_failing_disk() {
         0,
     );
     assert!(env.read("file") == data);
+}
+
+#[test]
+fn every_start_closes_the_data_directories_to_other_users() {
+    let env = TestEnv::with_data_dirs(&["first", "second"]);
+    let is_closed = |dir: &PathBuf| fs::metadata(dir).expect("stat").permissions().mode() & 0o777 == 0o700;
+    for _ in 0..2 {
+        for dir in &env.data_dirs {
+            fs::create_dir_all(dir)
+                .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o755)))
+                .expect("chmod");
+        }
+        env.kos(&["up"], 0);
+        wait_for("closed directories", || env.data_dirs.iter().all(is_closed));
+        env.kos(&["down"], 0);
+    }
 }

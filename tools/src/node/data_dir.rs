@@ -144,11 +144,12 @@ impl DataDir {
         Ok(DataDirCondition::Empty)
     }
 
-    /// Creates the directory if necessary and writes the kosfs marker file. A new directory is private to its
+    /// Creates the directory if necessary and writes the kosfs marker file. The directory becomes private to its
     /// owner, because it will hold raw file data.
     pub(crate) fn create(&mut self) -> Outcome<()> {
         let created = make_dir(&self.path).and_then(|()| {
             self.path = self.path.canonicalize()?;
+            kos_rpc::disks::make_private(&self.path)?;
             self.write(MARKER, MARKER_TEXT.as_bytes())
         });
         created.map_err(|error| Failure::io("create the data directory", &self.path, &error))

@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use kos_types::limits::SHARD_DIRS_MAX;
@@ -28,6 +29,20 @@ pub(super) const IDENTITY_COPY: &str = "first-files";
 /// The number of shard directories on a node that has only one disk. With the default erasure code, each
 /// shard of a stripe then gets its own directory.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
+
+/// Closes a data directory to other users, who could otherwise read the metadata and the shards. This also disables
+/// the entries of an ACL.
+///
+/// # Errors
+/// If the directory is open to others and its mode cannot be changed.
+pub fn make_private(dir: &Path) -> io::Result<()> {
+    let mode = fs::metadata(dir)?.permissions().mode();
+    if mode & 0o077 == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(dir, fs::Permissions::from_mode(mode & !0o077))
+        .map_err(|e| io::Error::new(e.kind(), format!("cannot close {} to other users: {e}", dir.display())))
+}
 /// The first word of a disk list file in the extended format. That format stores shard directory IDs and a
 /// drain flag for each disk. A new file uses a simpler format, with only paths. It switches to the extended
 /// format when a disk is first added or drained.
