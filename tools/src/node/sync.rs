@@ -10,6 +10,8 @@ use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
 use kos_types::mounts::{Filesystem, SOURCES_FILE};
 use kos_types::{Losses, RecodingProgress};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -34,21 +36,30 @@ pub(crate) fn run(args: &cli::Sync) -> Outcome {
 /// A standalone daemon flushes its additional mounts itself, but a member's mounts are independent of each other.
 fn sync_additional_mounts(args: &cli::Sync) -> Outcome<()> {
     let node = args.at.place().and_then(|place| DataDir::primary(&place));
-    // A user without access to the data directory syncs only the main mount. The caller reports other failures.
-    let Ok((Some(joined), node)) = node.and_then(|node| Ok((LocalMembership::load(&node)?, node))) else {
-        return Ok(());
+    let points = match node.and_then(|node| Ok((LocalMembership::load(&node)?, node))) {
+        Ok((Some(joined), node)) => additional_mounts(&node, &joined)?,
+        // A user without access to the data directory cannot tell whether the machine is a member.
+        Err(failure) if failure.denied => other_mounts(&args.at.mount(), "")?,
+        // The caller reports other failures.
+        _ => return Ok(()),
     };
-    additional_mounts(&node, &joined)?.iter().try_for_each(|point| sync(point, None).map(drop))
+    // The user cannot have written to a mount whose root is closed to them.
+    let is_closed = |point: &&PathBuf| access(*point, Access::EXEC_OK) == Err(Errno::ACCESS);
+    points.iter().filter(|point| !is_closed(point)).try_for_each(|point| sync(point, None).map(drop))
 }
 
 /// Returns a mount point for each of a member's other mount processes. Works without a leader too.
 pub(super) fn additional_mounts(node: &DataDir, joined: &LocalMembership) -> Outcome<Vec<PathBuf>> {
-    let main = joined.mount();
+    other_mounts(joined.mount(), &node.path.join("kos.sock").to_string_lossy())
+}
+
+/// Returns a mount point for each other process that serves the filesystem of `main`, whose node listens at `socket`.
+fn other_mounts(main: &Path, socket: &str) -> Outcome<Vec<PathBuf>> {
     let sources = || {
         // Without an answer, only the mounts of this node's socket are recognized.
         let listed =
             read_within(&main.join(SOURCES_FILE), SOURCES_TIMEOUT).ok().flatten().unwrap_or_default();
-        Ok(format!("{}\n{}", node.path.join("kos.sock").display(), String::from_utf8_lossy(&listed)))
+        Ok(format!("{socket}\n{}", String::from_utf8_lossy(&listed)))
     };
     let failed = |error| Failure::io("find the other mounts of", main, &error);
     let table = mounts::table().map_err(failed)?;

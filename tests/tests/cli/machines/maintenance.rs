@@ -150,7 +150,10 @@ fn jobs_wait_for_the_mounts_of_fstab_and_sync_flushes_them() {
     // Closing a file flushes it, so this one stays open.
     let mut open = fs::File::create(second.root().join("mnt/open")).expect("create");
     std::io::Write::write_all(&mut open, b"buffered").expect("write");
-    let synced = second.kos(&["sync"]);
+    fs::copy(kos_tests::binary("kos"), second.root().join("tmp/kos")).expect("copy");
+    let synced =
+        second.expect(&["setpriv", "--reuid=54321", "--regid=54321", "--clear-groups", "/tmp/kos", "sync"]);
+    assert_eq!(synced, second.kos(&["sync"]), "an ordinary user syncs the same mounts as root");
     assert!(
         synced.contains("written to /mnt is flushed") && synced.contains("written to /kos is flushed"),
         "{synced}"
