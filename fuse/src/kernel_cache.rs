@@ -94,4 +94,11 @@ pub(crate) trait KernelCache: MetadataCache {
     /// # Errors
     /// Fails if the kernel rejects the notification.
     fn extend_size(&self, file: Ino, size: u64) -> io::Result<()>;
+
+    /// Makes the kernel fetch the file's attributes until its cached size is at most `size`. FUSE has no notification
+    /// for that, so the call needs a `thread` that has the file open.
+    ///
+    /// # Errors
+    /// Fails if the thread's descriptor cannot be found, or if the size stays larger.
+    fn shrink_size(&self, file: Ino, size: u64, thread: u32) -> io::Result<()>;
 }

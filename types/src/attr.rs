@@ -82,6 +82,12 @@ pub struct Attr {
 }
 
 impl Attr {
+    /// Whether a read at `now` must update the access time, which happens at most once a day.
+    #[must_use]
+    pub const fn needs_access_time(&self, now: Time) -> bool {
+        matches!(self.kind, FileKind::File) && now.secs.saturating_sub(self.atime.secs) >= 24 * 60 * 60
+    }
+
     /// Returns the attributes of an empty inode created at `time`. The link count is 2 for a directory and 1
     /// otherwise.
     #[must_use]

@@ -372,6 +372,12 @@ impl MetadataStore {
         Ok(())
     }
 
+    /// Returns the sequence numbers of the newest durable change and of the newest change.
+    pub(crate) fn durable_and_latest(&self) -> (u64, u64) {
+        let primary = self.inner.primary();
+        (primary.durable.load(Ordering::SeqCst), primary.latest_sequence_number())
+    }
+
     fn sync_with_mirrors(&self, primary: &Arc<Primary>, permit: SyncPermit) -> Result<()> {
         let (mirrors, own) = (self.inner.mirrors.begin_sync(), Arc::clone(primary));
         let sync = move || {

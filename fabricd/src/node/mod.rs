@@ -8,6 +8,7 @@
 //! In a cluster, a client must not see a result that a failover could undo. `MetadataServer::may_show` checks
 //! this before a result is sent.
 
+mod access_times;
 mod accounts;
 mod admin;
 #[cfg(test)]
@@ -24,6 +25,7 @@ mod disks;
 mod drain;
 mod fabric;
 mod jobs;
+mod log_sync;
 mod metrics;
 mod open;
 #[cfg(test)]
@@ -126,6 +128,7 @@ pub struct MetadataServer {
     state: Arc<NodeState>,
     metrics: Arc<ServerMetrics>,
     workers: Vec<Worker>,
+    accesses: access_times::PendingAccesses,
     checks: CheckService,
     panics: Arc<PanicReports>,
     /// The unlinked files that existed when the server started. They were kept because client mounts may

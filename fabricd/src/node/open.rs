@@ -222,15 +222,20 @@ impl MetadataServer {
         let (panics, node_id) = (Arc::<PanicReports>::default(), elected.map(|elected| elected.node_id));
         workers.extend(match state.stripes.pool.local() {
             Some(local) => Self::start_local_workers(&state, local, (disks, mirror_dirs), data_dir)?,
-            None => vec![
-                members::start(&state, options.cluster.listen.map(|listen| listen.port()))?,
-                crate::maintenance::balancer::start(Arc::clone(&state))?,
-                remote_memory::start(Arc::clone(&state))?,
-                set_aside::start(Arc::clone(&state))?,
-                panics.start(Arc::clone(&state), node_id)?,
-            ],
+            None => Self::start_cluster_workers(&state, options.cluster.listen, (&panics, node_id))?,
         });
-        Ok(Self { state, metrics, workers, checks: CheckService::default(), panics, unnamed, node_id })
+        let accesses = Arc::default();
+        workers.push(super::access_times::start(Arc::clone(&state), Arc::clone(&accesses))?);
+        Ok(Self {
+            state,
+            metrics,
+            workers,
+            accesses,
+            checks: CheckService::default(),
+            panics,
+            unnamed,
+            node_id,
+        })
     }
 
     /// Removes what only the mounts of the previous run needed. Returns the unlinked files that a session may still use.
@@ -305,6 +310,21 @@ impl MetadataServer {
         starts.into_iter().map(|start| start(Arc::clone(state))).collect()
     }
 
+    /// Starts the threads that only a cluster's leader runs.
+    fn start_cluster_workers(
+        state: &Arc<NodeState>,
+        listen: Option<std::net::SocketAddr>,
+        (panics, node_id): (&Arc<PanicReports>, Option<NodeId>),
+    ) -> Result<Vec<Worker>> {
+        Ok(vec![
+            members::start(state, listen.map(|listen| listen.port()))?,
+            crate::maintenance::balancer::start(Arc::clone(state))?,
+            remote_memory::start(Arc::clone(state))?,
+            set_aside::start(Arc::clone(state))?,
+            panics.start(Arc::clone(state), node_id)?,
+        ])
+    }
+
     /// Starts the threads that only a standalone node runs.
     fn start_local_workers(
         state: &Arc<NodeState>,
@@ -319,6 +339,7 @@ impl MetadataServer {
         });
         let mut workers = Vec::from_iter(set_aside::start_expiry(state, local, data_dir)?);
         workers.extend([
+            super::log_sync::start(Arc::clone(state))?,
             sealed_copier::start(Arc::clone(state))?,
             balance::start(Arc::clone(&owner))?,
             strays::start(Arc::clone(&owner))?,

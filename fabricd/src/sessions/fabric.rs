@@ -221,6 +221,9 @@ impl fabric::Files for Session {
 
     fn record_cache_opens(&self, opens: &[(Ino, u32)]) {
         self.record_uses(opens);
+        let files = opens.iter().take(kos_types::limits::CACHE_OPENS_MAX).map(|&(ino, _)| ino);
+        let visible: Vec<_> = files.filter(|&ino| self.check_visible(ino).is_ok()).collect();
+        self.sessions.node.record_accesses(visible.into_iter());
     }
 
     fn close(&self, ino: Ino, access: Access) {

@@ -51,6 +51,10 @@ pub(crate) struct KernelFile {
     /// The bounds of the kernel's cached size.
     size_min: u64,
     size_max: u64,
+    /// A strict upper bound. Unlike `size_max`, it falls only after the kernel's size was seen.
+    size_peak: u64,
+    /// The size that a running correction enforces, unless the kernel has learned of a larger one since it began.
+    shrinking_to: Option<u64>,
     /// The kernel ignores a reply's attributes if an invalidation arrives while the request is pending. Until the
     /// first invalidation it accepts every size, and `size_min` is unused.
     may_ignore_size: bool,
@@ -61,7 +65,7 @@ pub(crate) struct KernelFile {
 impl KernelFile {
     /// Returns the record of a file whose history is unknown.
     pub(super) fn unknown() -> Self {
-        Self { may_ignore_size: true, ..Self::default() }
+        Self { may_ignore_size: true, size_peak: u64::MAX, ..Self::default() }
     }
 
     /// Records an open that can read, and returns whether it may keep the cached pages. No handle from
@@ -145,6 +149,26 @@ impl KernelFile {
         self.size_max
     }
 
+    pub(crate) const fn may_exceed(&self, size: u64) -> bool {
+        self.size_peak > size
+    }
+
+    pub(crate) const fn begin_shrinking(&mut self, size: u64) {
+        self.shrinking_to = Some(size);
+    }
+
+    /// Records that the kernel's size was at most `size` at some time after [`Self::begin_shrinking`].
+    pub(crate) fn shrunk(&mut self, size: u64) {
+        if self.shrinking_to == Some(size) {
+            (self.size_peak, self.size_max) = (self.size_peak.min(size), self.size_max.min(size));
+        }
+    }
+
+    fn raise_peak(&mut self, size: u64) {
+        self.size_peak = self.size_peak.max(size);
+        self.shrinking_to.take_if(|target| *target < size);
+    }
+
     /// Records that the file's pages or attributes are being invalidated.
     pub(crate) const fn invalidated(&mut self) {
         (self.may_ignore_size, self.reported_at) = (true, None);
@@ -156,6 +180,7 @@ impl KernelFile {
         let is_accepted =
             now > *self.reported_at.get_or_insert(now) + PENDING_MICROS || !self.may_ignore_size;
         self.size_max = if is_accepted { size } else { size.max(self.size_max) };
+        self.raise_peak(size);
         self.size_min = self.size_min.min(size);
         self.padding_below(size).is_none() && (!self.may_ignore_size || self.size_min == size)
     }
@@ -186,6 +211,7 @@ impl KernelFile {
     /// Records that the kernel may raise its size to `size` by itself, as it does after a write.
     pub(crate) fn may_reach(&mut self, size: u64) {
         self.size_max = self.size_max.max(size);
+        self.raise_peak(size);
     }
 }
 
@@ -248,6 +274,22 @@ mod tests {
         assert_eq!(file.padding_below(6), Some(5));
         file.enlarged(6, Some(5));
         assert!(file.report_size(6, 0) && !file.report_size(7, 0));
+    }
+
+    #[test]
+    fn size_counts_as_too_large_until_a_smaller_one_was_seen() {
+        let mut file = KernelFile::default();
+        file.report_size(9, 0);
+        file.report_size(4, 0);
+        assert!(file.may_exceed(4) && !file.may_exceed(9));
+        file.begin_shrinking(4);
+        file.report_size(6, 0);
+        file.shrunk(4);
+        assert!(file.may_exceed(4), "the kernel may have learned that the file grew");
+        file.begin_shrinking(2);
+        file.report_size(2, 0);
+        file.shrunk(2);
+        assert!(!file.may_exceed(2));
     }
 
     #[test]

@@ -1,17 +1,21 @@
 //! The thread that flushes buffers in the background.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kos_types::limits::DIRTY_AGE_SECS_MAX;
-use kos_types::{Error, Fabric, Result};
+use kos_types::{Error, Fabric, Ino, Result};
 
 use super::{FileTable, OpenFile};
 
 /// How often the flusher checks for buffers that have been dirty for too long.
 const PERIOD: Duration = Duration::from_secs(1);
+/// How long closed files are collected for one flush. Together with the node's periodic sync, this puts a closed file
+/// on disk within a second.
+const CLOSED_DELAY: Duration = Duration::from_millis(200);
 
 /// A command to the flusher thread.
 pub(super) enum FlusherCommand {
@@ -19,8 +23,8 @@ pub(super) enum FlusherCommand {
     Stop,
 }
 
-/// The background thread that flushes a file once its buffer is old or large. Dropping this value stops the
-/// thread.
+/// The background thread that flushes a file once it is closed, or its buffer is old or large. Dropping this
+/// value stops the thread.
 pub(crate) struct Flusher {
     commands: SyncSender<FlusherCommand>,
     thread: Option<JoinHandle<()>>,
@@ -34,15 +38,26 @@ impl Flusher {
         // always stores this channel, because a mount starts only one flusher.
         files.flusher.get_or_init(|| commands.clone());
         let run = move || {
+            let mut closed_due: Option<Instant> = None;
             loop {
-                match received.recv_timeout(PERIOD) {
+                let timeout = closed_due.map_or(PERIOD, |due| due.saturating_duration_since(Instant::now()));
+                match received.recv_timeout(timeout) {
                     Ok(FlusherCommand::Flush) => (),
+                    Err(RecvTimeoutError::Timeout) if closed_due.is_some() => (),
                     Err(RecvTimeoutError::Timeout) => files.buffers.trim(),
                     Ok(FlusherCommand::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 }
+                let flushes_closed = closed_due.take_if(|due| *due <= Instant::now()).is_some();
+                if flushes_closed {
+                    files.has_closed_files.store(false, Ordering::SeqCst);
+                } else if files.has_closed_files.load(Ordering::SeqCst) {
+                    closed_due.get_or_insert_with(|| Instant::now() + CLOSED_DELAY);
+                }
                 let due = |file: &OpenFile| {
                     let state = file.state();
-                    state.dirty_since.is_some_and(|since| since.elapsed() >= old) || state.is_large()
+                    state.dirty_since.is_some_and(|since| since.elapsed() >= old)
+                        || state.is_large()
+                        || flushes_closed && state.is_closed
                 };
                 files.read_cache.ahead.trim();
                 files.reap();
@@ -56,6 +71,22 @@ impl Flusher {
             .spawn(run)
             .map_err(|e| Error::io("cannot start the flush thread", &e))?;
         Ok(Self { commands, thread: Some(thread) })
+    }
+}
+
+impl<F: Fabric> FileTable<F> {
+    /// Has the flusher commit a closed file's buffered writes soon.
+    pub(crate) fn flush_soon(&self, ino: Ino) {
+        let Some(file) = self.find(ino) else { return };
+        let mut state = file.state();
+        state.is_closed = !state.is_clean();
+        if state.is_closed
+            && !self.has_closed_files.swap(true, Ordering::SeqCst)
+            && let Some(flusher) = self.flusher.get()
+        {
+            // If the channel is full, the flusher is about to wake up anyway.
+            let _ = flusher.try_send(FlusherCommand::Flush);
+        }
     }
 }
 

@@ -40,7 +40,7 @@ mod zeros;
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -81,6 +81,8 @@ pub(crate) struct FileTable<F> {
     /// Total buffered bytes of all files.
     dirty: AtomicUsize,
     flusher: OnceLock<SyncSender<FlusherCommand>>,
+    /// Tells the flusher that a file was closed with buffered writes.
+    has_closed_files: AtomicBool,
     /// Unlinked inodes that are no longer in use, queued to be freed in a batch.
     reap_queue: Mutex<Vec<Ino>>,
     /// Held while a batch of unlinked inodes is being freed.
@@ -117,6 +119,7 @@ impl<F: Fabric> FileTable<F> {
             table: Partitioned::default(),
             dirty: AtomicUsize::new(0),
             flusher: OnceLock::new(),
+            has_closed_files: AtomicBool::new(false),
             reap_queue: Mutex::default(),
             reaping: Mutex::default(),
             evictions: AtomicU64::new(0),
@@ -220,6 +223,11 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
+    /// Whether a truncation of the file is committed, but the writes that followed it may not be.
+    pub(crate) fn was_resized(&self, ino: Ino) -> bool {
+        self.find(ino).is_some_and(|file| file.state().was_resized)
+    }
+
     /// Whether the file has a writable descriptor that bypasses the page cache.
     pub(crate) fn has_direct_writer(&self, ino: Ino) -> bool {
         self.find(ino).is_some_and(|file| file.state().opens.any_direct_writer())
@@ -285,7 +293,8 @@ impl<F: Fabric> FileTable<F> {
     /// contents, because other mounts may then truncate the file.
     pub(crate) fn forget_size(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
-            file.state().size_min = None;
+            let mut state = file.state();
+            (state.size_min, state.may_have_shrunk) = (None, true);
         }
     }
 

@@ -347,7 +347,9 @@ impl OpenFile {
             return None;
         }
         state.flushing = Arc::new(std::mem::take(&mut state.dirty));
-        (state.dirty_since, state.is_new) = (None, false);
+        (state.dirty_since, state.is_new, state.is_closed) = (None, false, false);
+        // A large file is flushed several times before it is closed.
+        state.was_resized &= state.users.writers > 0;
         let (size, mtime) = (state.size, state.mtime);
         Some(FlushData {
             dirty: Arc::clone(&state.flushing),
@@ -446,6 +448,7 @@ impl OpenFile {
         if let Some(SetSize { size }) = size {
             state.dirty.remove(size, u64::MAX);
             (state.size, state.size_min) = (None, None);
+            state.was_resized |= !state.is_new;
             state.flushes += 1;
         }
         if size.is_some() || mtime.is_some() {

@@ -31,6 +31,8 @@ pub(crate) struct FileState {
     /// The file size according to the buffered writes. It is set only if those writes may have extended the
     /// file.
     pub(super) size: Option<u64>,
+    /// True if the mount has given up a lease on the file's contents, and has not checked the kernel's cached size since.
+    pub(crate) may_have_shrunk: bool,
     /// A lower bound on the file size. It is cleared whenever the mount gives up a lease on the file's
     /// contents, because another mount may then truncate the file.
     pub(crate) size_min: Option<u64>,
@@ -40,6 +42,10 @@ pub(crate) struct FileState {
     pub(super) attrs: Option<BufferedAttrs>,
     /// True if this mount created the file, and has not yet tried to commit any data to it.
     pub(crate) is_new: bool,
+    /// True if this mount has set the size of an existing file, which a writer may still be refilling.
+    pub(super) was_resized: bool,
+    /// True if a writer has closed the file since its last flush began.
+    pub(super) is_closed: bool,
     /// The users who have written to the file or opened it for writing since it was last idle, each once.
     pub(crate) written_by: Vec<u32>,
     /// When the file became dirty, or `None` if it is clean.

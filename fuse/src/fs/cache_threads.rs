@@ -58,6 +58,7 @@ impl CacheThreads {
                 own.drop_pages(ino, Span { start, ..Span::ALL }, Cause::Update)
             }
             KernelNotification::ExtendSize(size) => log_failure(ino, own.extend_size(ino, size)),
+            KernelNotification::ShrinkSize { size, thread } => own.shrink_size(ino, size, thread),
         };
         threads.spawn("pages", move || workers.run_workers(&send))?;
         threads.spawn("page-timers", move || timers.run_timers())?;

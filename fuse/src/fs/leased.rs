@@ -22,6 +22,8 @@ pub(crate) const LISTED_MAX: usize = 32;
 const TRIES: u32 = 3;
 /// How many times an open asks again for a lease that was recalled as soon as it was granted.
 const OPEN_TRIES: u32 = 8;
+/// How many times a read has the kernel's cached size corrected. An attempt fails if the file changes meanwhile.
+const SHRINK_TRIES: u32 = 4;
 
 impl<F: Fabric> Fs<F> {
     /// Returns a guard if this is the filesystem's only mount. While a request holds the guard, it needs no
@@ -195,11 +197,13 @@ impl<F: Fabric> Fs<F> {
         });
     }
 
-    /// Like [`Self::with_lease_for_read`], for a read whose pages the kernel has locked. `run` must send the reply.
+    /// Like [`Self::with_lease_for_read`], for a read by `thread` whose pages the kernel has locked. `run` must send
+    /// the reply.
     pub(crate) fn with_lease_for_fill(
         self: &Arc<Self>,
         ino: Ino,
         range: OffsetLen,
+        thread: u32,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
@@ -209,6 +213,7 @@ impl<F: Fabric> Fs<F> {
         }
         self.try_fill(
             (ino, range),
+            (thread, SHRINK_TRIES),
             self.leases.locked_pages.lock(ino, to_span(range), Holder::WaitingRead),
             run,
         );
@@ -217,6 +222,7 @@ impl<F: Fabric> Fs<F> {
     fn try_fill(
         self: &Arc<Self>,
         (ino, range): (Ino, OffsetLen),
+        (thread, tries): (u32, u32),
         mut lock: PageLock,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
@@ -225,9 +231,14 @@ impl<F: Fabric> Fs<F> {
         self.with_lease_for_read(ino, range, move |fs, leased| {
             if leased.is_err() {
                 lock.fail_read();
+            } else if let Some(size) = fs.size_to_enforce(ino, tries > 0) {
+                // The correction needs a lease too, so this read waits without one.
+                let own = Arc::clone(fs);
+                let retry = move || own.try_fill((ino, range), (thread, tries - 1), lock, run);
+                return fs.shrink_then(ino, (size, thread), retry);
             } else if !lock.try_start_read() {
                 let fs = Arc::clone(fs);
-                return lock.after_writes(move |lock| fs.try_fill((ino, range), lock, run));
+                return lock.after_writes(move |lock| fs.try_fill((ino, range), (thread, tries), lock, run));
             }
             run(fs, leased);
             if lock.release() {

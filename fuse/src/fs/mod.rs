@@ -39,6 +39,7 @@ mod relaxed;
 mod removed_dirs;
 mod seal;
 mod seal_batch;
+mod shrinking;
 mod snapshots;
 mod standby;
 mod sync;
@@ -151,6 +152,8 @@ pub(crate) struct Fs<F> {
     /// If true, the leader manages file locks, so they apply across all mounts. If false, the local kernel
     /// manages them.
     pub(crate) share_locks: bool,
+    /// False on a mount with the option `noatime` or `ro`.
+    pub(crate) updates_access_times: bool,
     /// Whether ID-mapped mounts are allowed. See [`crate::MountOptions::idmapped`].
     pub(crate) idmapped: bool,
     /// The queue of files to load into GPU memory. See [`crate::MountOptions::gpu_prefetch`].
@@ -210,6 +213,7 @@ impl<F: Fabric> Fs<F> {
             maps_direct: AtomicBool::new(true),
             is_client_mount: false,
             share_locks: false,
+            updates_access_times: true,
             idmapped: false,
             gpu_prefetch: None,
             passthrough: AtomicBool::new(false),

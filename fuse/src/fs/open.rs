@@ -30,7 +30,12 @@ impl<F: Fabric> Fs<F> {
                 self.kernel_inodes.mark_in_use(ino);
                 self.snapshot_of(ino)?;
                 let (opened, attr) = self.open_stored((ino, None), (flags, consistency), register)?;
-                if attr.is_evictable() {
+                // The mount does not see reads from the page cache, so the open counts as the access.
+                let is_access = self.updates_access_times
+                    && flags & libc::O_ACCMODE != libc::O_WRONLY
+                    && flags & libc::O_NOATIME == 0
+                    && InodeDomain::of(ino) == InodeDomain::Stored;
+                if attr.is_evictable() || is_access && attr.needs_access_time(crate::file::now()) {
                     self.fabric.record_cache_opens(&[(ino, 1)]);
                 }
                 return Ok(opened);
@@ -74,16 +79,17 @@ impl<F: Fabric> Fs<F> {
         self.files.find(ino).map_or(Ok(()), |file| file.take_unreported_error())?;
         // Decide whether the descriptor bypasses the page cache (FUSE direct I/O).
         //
-        // While this is the only mount, O_DIRECT and O_APPEND alone do not turn on FUSE direct I/O. The
-        // kernel handles these flags itself, and keeps the page cache coherent. FUSE direct I/O would lose
-        // that coherence.
-        // While other mounts exist, `Caching::choose` decides.
+        // While this is the only mount, O_DIRECT alone does not turn on FUSE direct I/O. The kernel handles that flag
+        // itself, and keeps the page cache coherent. While other mounts exist, `Caching::choose` decides.
+        //
+        // The kernel can split a cached append, and a mount that is added later could append between the parts. Before
+        // Linux 6.6, a sole mount keeps `O_RDWR` descriptors cached nevertheless, so that programs can map them.
         let shared = self.fabric.shared();
         let appends = flags & libc::O_APPEND != 0;
         let access = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => OpenAccess::Read,
-            _ if appends && shared => OpenAccess::Stream,
-            libc::O_WRONLY if !appends && self.direct_writes.load(Ordering::Relaxed) => OpenAccess::Stream,
+            _ if appends && (shared || self.maps_direct.load(Ordering::Relaxed)) => OpenAccess::Stream,
+            libc::O_WRONLY if appends || self.direct_writes.load(Ordering::Relaxed) => OpenAccess::Stream,
             _ => OpenAccess::Write,
         };
         let is_new = opened.is_some();

@@ -169,10 +169,12 @@ impl<F: Fabric> Fs<F> {
             self.leases.cached_writers.filling(ino, to_span((off, out.len() as u64)));
         }
         let read = self.read(ino, handle, off, out)?;
-        if self.is_stale_read_ahead(handle, out.len(), read.len()) {
+        let (end, is_short) = (off + read.len() as u64, read.len() < out.len());
+        if self.is_stale_read_ahead(handle, out.len(), read.len())
+            && self.kernel_inodes.with_file(ino, |file| file.may_exceed(end))
+        {
             return Err(Error::new(Kind::Stale, "read: the file has shrunk"));
         }
-        let (end, is_short) = (off + read.len() as u64, read.len() < out.len());
         let size_max = self.kernel_inodes.with_file(ino, |file| {
             file.fill(handle, read.len() as u64);
             if is_short {
@@ -288,7 +290,7 @@ impl<F: Fabric> Fs<F> {
     /// This also applies to a sole mount, because the cached size stays wrong after the other mount has left.
     fn is_stale_read_ahead(&self, handle: u64, wanted: usize, found: usize) -> bool {
         let page = rustix::param::page_size();
-        // The kernel never requests a page that lies wholly beyond its cached size.
+        // Only a large folio can include a page that lies wholly beyond the kernel's cached size.
         wanted > page
             && found.next_multiple_of(page) < wanted
             && self.handles.file(handle).is_some_and(|opened| opened.io_mode == IoMode::Cached)

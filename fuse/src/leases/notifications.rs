@@ -31,6 +31,8 @@ pub(crate) enum KernelNotification {
     Invalidate(Span),
     /// Raise the cached file size to at least this many bytes.
     ExtendSize(u64),
+    /// Lower the cached file size to at most `size`, through a descriptor that `thread` has open.
+    ShrinkSize { size: u64, thread: u32 },
     /// Invalidate the pages from this offset on. A recall waits for this as for an extension, because a late
     /// invalidation would make the kernel ignore the short read after the next truncation.
     DropTruncated(u64),

@@ -135,6 +135,7 @@ pub(crate) fn is_disconnected(device: &OwnedFd) -> bool {
 
 fn apply_options<F>(fs: &mut Fs<F>, options: &MountOptions) {
     fs.share_locks = options.share_locks;
+    fs.updates_access_times = !options.flags.intersects(MountFlags::NOATIME | MountFlags::RDONLY);
     fs.idmapped = options.idmapped;
     fs.gpu_prefetch = options.gpu_prefetch.clone();
     fs.is_client_mount = options.remote;

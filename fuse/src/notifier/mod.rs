@@ -9,6 +9,7 @@
 
 mod extend_size;
 mod process;
+mod shrink_size;
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -38,9 +39,10 @@ use crate::thread_state;
 pub const MODE: &str = "--notifier";
 /// The environment variable that holds the PID of the supervisor, if one would keep the mount alive.
 const SUPERVISOR_VARIABLE: &str = "KOS_MOUNT_SUPERVISOR";
-/// The first byte of a request says whether the notification that follows extends a file or invalidates a cache.
+/// The first byte of a request says whether it extends a file, invalidates a cache or shrinks a file.
 const EXTEND: u8 = 0;
 const INVALIDATE: u8 = 1;
+const SHRINK: u8 = 2;
 const IDLE_CHANNELS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 const WATCH_PERIOD: Duration = Duration::from_millis(2);
@@ -151,6 +153,10 @@ impl KernelCache for Notifier {
 
     fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
         self.send(EXTEND, &notify::store(file.0, size - 1, 1), None)
+    }
+
+    fn shrink_size(&self, file: Ino, size: u64, thread: u32) -> io::Result<()> {
+        self.send(SHRINK, [file.0, size, thread.into()].map(u64::to_ne_bytes).as_flattened(), None)
     }
 }
 

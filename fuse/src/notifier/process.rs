@@ -12,7 +12,7 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::SendFlags;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use super::{EXTEND, SUPERVISOR_VARIABLE, extend_size, invalidate};
+use super::{EXTEND, SHRINK, SUPERVISOR_VARIABLE, extend_size, invalidate, shrink_size};
 use crate::arena::Arena;
 use crate::mount;
 use crate::supervisor::wire;
@@ -93,7 +93,15 @@ fn is_running(process: &OwnedFd) -> bool {
 }
 
 impl Connection {
-    fn serve(&self, channel: &OwnedFd) -> Result<(), Errno> {
+    fn shrink(self: &Arc<Self>, words: &[u8]) -> io::Result<()> {
+        let (&[ino, size, thread], _) = words.as_chunks() else { return Err(Errno::INVAL.into()) };
+        let [ino, size, thread] = [ino, size, thread].map(u64::from_ne_bytes);
+        let (_, number) = Arena::server_of(self.arena.as_fd())?.ok_or(Errno::NOTCONN)?;
+        // The reference makes a blocked `stat` count as a running notification.
+        shrink_size::shrink((number, ino), size, thread, Arc::clone(self))
+    }
+
+    fn serve(self: &Arc<Self>, channel: &OwnedFd) -> Result<(), Errno> {
         let mut request = [0; REQUEST_BYTES_MAX];
         let reply = |number: i32| {
             retry_on_intr(|| rustix::net::send(channel, &number.to_ne_bytes(), SendFlags::NOSIGNAL))
@@ -109,6 +117,7 @@ impl Connection {
                     (self.arena.as_fd(), &self.extending),
                     channel.as_fd(),
                 ),
+                [SHRINK, words @ ..] => self.shrink(words),
                 [_, notification @ ..] => invalidate(&self.device, notification),
             };
             reply(errno_of(result))?;

@@ -351,6 +351,19 @@ fn zeros_are_holes() {
 }
 
 #[test]
+fn data_in_a_mapping_is_not_a_hole() {
+    let daemon = Daemon::start();
+    let file = File::create_new(daemon.mem().join("mapped")).expect("create");
+    file.set_len(4 << 20).expect("truncate");
+    #[expect(unsafe_code, reason = "the test maps a file")]
+    // SAFETY: No other program uses the file.
+    let mut map = unsafe { MmapOptions::new().map_mut(&file) }.expect("mmap");
+    map[1 << 20..2 << 20].fill(7);
+    assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0)), Ok(1 << 20));
+    assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(1 << 20)), Ok(2 << 20));
+}
+
+#[test]
 fn appends_of_many_threads_lose_nothing() {
     let mut daemon = Daemon::start();
     let path = daemon.mem().join("log");
@@ -375,6 +388,23 @@ fn appends_of_many_threads_lose_nothing() {
     }
     assert!(next.len() == 4 && next.values().all(|&lines| lines == 500));
     daemon.stop();
+}
+
+#[test]
+fn appends_stay_whole_after_a_second_mount_is_added() {
+    const RECORD: usize = 6000;
+    let daemon = Daemon::start();
+    let open = |dir: &Path| OpenOptions::new().append(true).create(true).open(dir.join("log")).expect("open");
+    let early = open(&daemon.mem());
+    let second = kos_tests::second_mount::SecondMount::mount(&daemon);
+    thread::scope(|scope| {
+        for (byte, mut file) in [(1, early), (2, open(&second.mem()))] {
+            scope.spawn(move || (0..1000).for_each(|_| file.write_all(&[byte; RECORD]).expect("append")));
+        }
+    });
+    let log = fs::read(daemon.mem().join("log")).expect("read");
+    assert_eq!(log.len(), 2000 * RECORD);
+    assert!(log.chunks(RECORD).all(|record| record.iter().all(|&byte| byte == record[0])), "a torn record");
 }
 
 #[test]

@@ -1,15 +1,15 @@
-//! Tests that mtime and ctime do not change unexpectedly. Backup tools, git and make rely on them to detect
-//! changes.
+//! Tests that mtime and ctime do not change unexpectedly, and that atime follows reads. Backup tools, git and make
+//! rely on the former to detect changes, and clean-ups on the latter.
 
 use std::fs::{self, File, FileTimes, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use kos_tests::Daemon;
 use kos_tests::second_mount::SecondMount;
+use kos_tests::{Daemon, wait_for};
 use memmap2::MmapOptions;
 
 /// How long to wait for the kernel's cached file attributes to expire.
@@ -79,4 +79,35 @@ fn a_time_that_was_set_stays_after_stores_into_a_mapping() {
     let found = fs::metadata(daemon.mem().join("alone")).and_then(|found| found.modified());
     assert_eq!(found.expect("stat"), to, "alone");
     daemon.stop();
+}
+
+#[test]
+fn reading_updates_an_old_access_time_on_all_mounts() {
+    let daemon = Daemon::start();
+    let second = SecondMount::mount(&daemon);
+    let old = SystemTime::now() - Duration::from_secs(60 * 24 * 60 * 60);
+    let accessed = |path: &Path| fs::metadata(path).and_then(|found| found.accessed()).expect("stat");
+    let set_old =
+        |file: File| file.set_times(FileTimes::new().set_accessed(old).set_modified(old)).expect("utimes");
+    for (reader, observer) in [(daemon.mem(), second.mem()), (second.mem(), daemon.mem())] {
+        let names = ["unread", "noatime", "restored", "read"];
+        for name in names {
+            fs::write(reader.join(name), b"weights").expect("write");
+            set_old(OpenOptions::new().write(true).open(reader.join(name)).expect("open"));
+            assert_eq!(accessed(&observer.join(name)), old);
+        }
+        let before = times(&observer.join("read"));
+        OpenOptions::new()
+            .read(true)
+            .custom_flags(libc::O_NOATIME)
+            .open(reader.join("noatime"))
+            .expect("open");
+        set_old(File::open(reader.join("restored")).expect("open"));
+        fs::read(reader.join("read")).expect("read");
+        wait_for("a new access time", || {
+            accessed(&observer.join("read")) > old && accessed(&reader.join("read")) > old
+        });
+        assert_eq!(times(&observer.join("read")), before);
+        assert_eq!(names.map(|name| accessed(&observer.join(name)) == old), [true, true, true, false]);
+    }
 }

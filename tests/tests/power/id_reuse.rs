@@ -31,6 +31,8 @@ fn ids_lost_in_power_cut_are_not_reused() {
     // Starting a job would sync the metadata, and the power cut could then no longer lose that job.
     fs::write(jobs.join("first"), "#!/bin/sh\necho > \"$KOS_MOUNT\"/mem/begun\nsleep 1000\n").expect("drop");
     wait_for("its start", || mem.join("begun").exists());
+    // The node's periodic sync would do the same.
+    machine.power.ignore_fsync();
     let (before, job) = (create_unsynced(&mem, "lost"), submit_job(&jobs, "lost"));
     let off = machine.power_off();
     machine.power_on(&off, PowerCut::Nothing, &mut Rng::new(seed())).expect("the node is back");

@@ -16,6 +16,7 @@
 //! - `cluster`: cuts the power of all members of a Raft cluster.
 
 mod audit;
+mod closed_files;
 mod cluster;
 mod faults;
 mod id_reuse;

@@ -6,6 +6,7 @@ use std::io::{Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -238,7 +239,7 @@ fn appended_bytes_of_a_relaxed_file_are_not_zeros(mounts: &Mounts) {
     }
 }
 
-fn zeros_after_a_truncation_do_not_stay(mounts: &Mounts) {
+fn reads_after_a_truncation_find_the_end_of_the_file(mounts: &Mounts) {
     let [here, there] = mounts.quiet_file("file", b"x");
     let (reader, writer) =
         (File::open(here).expect("open"), File::options().write(true).open(there).expect("open"));
@@ -249,8 +250,30 @@ fn zeros_after_a_truncation_do_not_stay(mounts: &Mounts) {
         writer.set_len(1).expect("truncate");
         thread::scope(|scope| {
             for (off, reader) in [(40_960, &reader), (8192, &reader)] {
-                scope.spawn(move || wait_for("the end of the file", || read_at(reader, off, 100).is_empty()));
+                scope.spawn(move || assert_eq!(read_at(reader, off, 100), b""));
             }
+        });
+    }
+}
+
+fn reads_during_a_truncation_return_no_zeros(mounts: &Mounts) {
+    for round in 0..10 {
+        let [here, there] = mounts.quiet_file(&round.to_string(), &vec![1; LEN]);
+        let (reader, started) = (File::open(here).expect("open"), Barrier::new(4));
+        thread::scope(|scope| {
+            for off in [1, 2, 3].map(|nth| nth << 18) {
+                let (reader, started) = (&reader, &started);
+                scope.spawn(move || {
+                    let mut found = read_at(reader, off, 4096);
+                    started.wait();
+                    while !found.is_empty() {
+                        assert!(found == [1; 4096], "round {round}: zeros at {off}");
+                        found = read_at(reader, off, 4096);
+                    }
+                });
+            }
+            started.wait();
+            File::create(there).expect("truncate");
         });
     }
 }
@@ -435,7 +458,8 @@ on_both_kernels!(
     direct_write_and_mapped_store_share_a_page,
     write_survives_recalls_and_refills,
     appended_bytes_of_a_relaxed_file_are_not_zeros,
-    zeros_after_a_truncation_do_not_stay,
+    reads_after_a_truncation_find_the_end_of_the_file,
+    reads_during_a_truncation_return_no_zeros,
     fenced_mount_keeps_its_lock_and_no_stale_page,
     write_that_waits_through_a_fence_succeeds,
     requests_wait_for_a_slow_cleanup_after_a_fence,

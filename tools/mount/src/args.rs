@@ -194,7 +194,6 @@ fn set_flag(flags: &mut MountFlags, option: &[u8]) -> bool {
         b"diratime" => (MountFlags::NODIRATIME, false),
         b"relatime" => (MountFlags::RELATIME, true),
         b"norelatime" => (MountFlags::RELATIME, false),
-        b"strictatime" => (MountFlags::STRICTATIME, true),
         b"nostrictatime" => (MountFlags::STRICTATIME, false),
         b"sync" => (MountFlags::SYNCHRONOUS, true),
         b"async" => (MountFlags::SYNCHRONOUS, false),

@@ -126,8 +126,8 @@ pub trait Files: Send + Sync {
         self.open(ino, Access::Write)
     }
 
-    /// Reports that programs have opened files in cache directories, so that those files are evicted last.
-    /// Each item is (file, number of opens). A lost report affects only the order of eviction.
+    /// Reports that programs have opened files that are in cache directories or need a new access time.
+    /// Each item is (file, number of opens). A report can be lost.
     fn record_cache_opens(&self, _opens: &[(Ino, u32)]) {}
 
     /// Records that the inode has been closed. Each call undoes one call of [`Self::open`].

@@ -1,5 +1,5 @@
-//! Tells the leader which files in cache directories were opened. The leader evicts the least recently used
-//! files, but a mount can open a file without sending any request.
+//! Tells the leader which files were opened, for their access times and for the order of eviction from cache
+//! directories. A mount can open a file without sending any request.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -31,6 +31,11 @@ impl UnreportedOpens {
         }
     }
 
+    /// Forgets the opens of a file whose access time a program has set, so that a late report cannot replace that time.
+    pub(super) fn forget(&mut self, ino: Ino) {
+        self.counts.remove(&ino);
+    }
+
     fn take_if_due(&mut self) -> Vec<(Ino, u32)> {
         let is_due = self.since.take_if(|since| since.elapsed() >= REPORT_DELAY).is_some();
         if is_due { self.counts.drain().collect() } else { Vec::new() }
@@ -41,7 +46,7 @@ impl Client {
     pub(crate) fn report_cache_opens(&self) {
         let opens = lock(&self.cache_opens).take_if_due();
         for report in opens.chunks(CACHE_OPENS_MAX) {
-            // Do not retry after a failure. A lost report affects only the order of eviction.
+            // Do not retry after a failure. The file's next open is reported again.
             if self.call_once(&MountRequest::CacheOpens(report.to_vec())).is_err() {
                 return;
             }

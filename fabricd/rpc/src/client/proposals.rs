@@ -89,6 +89,11 @@ impl Client {
     }
 
     pub(super) fn propose_one(&self, op: Op, once: Option<IdempotencyKey>) -> Result<Reply> {
+        if let Op::SetAttr { ino, set } = &op
+            && set.atime.is_some()
+        {
+            lock(&self.cache_opens).forget(*ino);
+        }
         self.with_numbers(1, |seq, answered| {
             let earlier = once.map_or(Ok(None), |_| self.begin_once(seq, &op))?;
             earlier.map_or_else(|| self.send_numbered(seq, answered, op), Ok)

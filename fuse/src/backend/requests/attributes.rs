@@ -1,7 +1,6 @@
 //! Handles GETATTR and SETATTR.
 
 use std::sync::Arc;
-use std::thread;
 
 use kos_types::lease::{LeaseSpec, Mode, Span};
 use kos_types::{Fabric, Ino, SetAttr, SetSize};
@@ -12,7 +11,7 @@ use super::timeouts::TimeoutGuard;
 use super::{AttrReply, ReplyFn, RequestContext, RequestHandler, busy_text, resizing};
 use crate::arena::exactly_once;
 use crate::fs::Fs;
-use crate::leases::{KernelNotification, whole_file};
+use crate::leases::whole_file;
 
 impl<F: Fabric + 'static> RequestHandler<F> {
     pub(crate) fn getattr(&self, node: Ino, context: RequestContext, reply: impl ReplyFn<AttrReply>) {
@@ -73,14 +72,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_dirty_pages(node) {
             let fs = Arc::clone(&self.fs);
             let change = move || set_attributes(&fs, (node, context.caller.pid), set, guards, reply);
-            // Apply the change on a new thread, so that a slow disk cannot block the thread that sends
-            // notifications to the kernel. If the spawn fails, `reply` is dropped, which sends EIO.
-            let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
-            return self.fs.leases.notify_then(
-                node,
-                KernelNotification::Invalidate(Span::ALL),
-                Box::new(then),
-            );
+            return self.after_write_back(node, Span::ALL, change);
         }
         set_attributes(&self.fs, (node, context.caller.pid), set, guards, reply);
     }

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::thread;
 
 use kos_types::fabric::Prefetch;
-use kos_types::lease::Mode;
+use kos_types::lease::{Mode, Span};
 use kos_types::{Consistency, Cred, Error, Fabric, Ino};
 
 pub(crate) use self::locks::LockArgs;
@@ -47,7 +47,7 @@ use crate::control;
 use crate::file::ReadData;
 use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, InodeDomain, SyncCall};
 use crate::kernel_cache::CacheMode;
-use crate::leases::{Holder, is_write_access, to_span, whole_file};
+use crate::leases::{Holder, KernelNotification, is_write_access, to_span, whole_file};
 use crate::waiting::Requester;
 
 /// Handles the FUSE requests of one mount.
@@ -250,7 +250,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             });
         };
         if pages {
-            return self.fs.with_lease_for_fill(node, (off, len.into()), answer);
+            return self.fs.with_lease_for_fill(node, (off, len.into()), context.caller.pid, answer);
         }
         self.fs.with_lease_for_read(node, (off, len.into()), move |fs, leased| {
             // For reads into the page cache, the kernel does its own read-ahead.
@@ -446,12 +446,31 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             libc::SEEK_HOLE => false,
             _ => return reply(Err(libc::EINVAL)),
         };
-        let want = || vec![whole_file(node, Mode::Shared)];
-        self.fs.with_leases(want, move |fs, leased| {
-            let found = map_errno(leased.and_then(|()| fs.if_same_snapshot(node, fs.seek(node, off, data))));
-            // The cast is safe, because file sizes never exceed `i64::MAX`.
-            reply(found.and_then(|found| found.map(u64::cast_signed).ok_or(libc::ENXIO)));
-        });
+        let fs = Arc::clone(&self.fs);
+        let seek = move || {
+            fs.with_leases(
+                || vec![whole_file(node, Mode::Shared)],
+                move |fs, leased| {
+                    let found =
+                        map_errno(leased.and_then(|()| fs.if_same_snapshot(node, fs.seek(node, off, data))));
+                    // The cast is safe, because file sizes never exceed `i64::MAX`.
+                    reply(found.and_then(|found| found.map(u64::cast_signed).ok_or(libc::ENXIO)));
+                },
+            );
+        };
+        // A mapping may have filled a hole.
+        if self.fs.leases.may_have_dirty_pages(node) {
+            return self.after_write_back(node, Span { start: off, ..Span::ALL }, seek);
+        }
+        seek();
+    }
+
+    /// Has the kernel write back the mapped pages of a span, and then calls `finish` on a new thread, so that a slow
+    /// disk cannot block a thread that sends notifications. If the thread cannot be started, `finish` is dropped with
+    /// its reply, which sends EIO.
+    fn after_write_back(&self, node: Ino, span: Span, finish: impl FnOnce() + Send + 'static) {
+        let then = || drop(thread::Builder::new().name("written-back".into()).spawn(finish));
+        self.fs.leases.notify_then(node, KernelNotification::Invalidate(span), Box::new(then));
     }
 
     /// Handles COPY_FILE_RANGE, and replies with the number of bytes copied.

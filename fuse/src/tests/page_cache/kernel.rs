@@ -259,6 +259,10 @@ impl KernelCache for Notifier {
     fn extend_size(&self, _file: Ino, _size: u64) -> io::Result<()> {
         Ok(())
     }
+
+    fn shrink_size(&self, _file: Ino, _size: u64, _thread: u32) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl MetadataCache for Notifier {
