@@ -175,12 +175,16 @@ class Run:
             self.stuck += rules.failed_sync(synced.stderr, last, self.faults)
         copied = self.machines.on(
             last,
-            "kos sync && rm -rf"
+            "(kos sync && rm -rf"
             f" {COPY} && mkdir {COPY} && cd {HOME} && cp -r log flock lockf guarded names jobs journals trees {COPY}"
             f" && mkdir {COPY}/results && cd /kos/jobs && for job in [0-9]*; do [ -d $job ] || continue;"
             f" mkdir {COPY}/results/$job; for file in status stdout result; do [ ! -e $job/$file ]"
-            f" || cp -r $job/$file {COPY}/results/$job || exit; done; done",
-            300,
+            f" || cp -r $job/$file {COPY}/results/$job || exit; done; done) & copier=$!;"
+            # The files of a long run take long to copy, so only two minutes without progress count as a hang.
+            " tick=0; while kill -0 $copier 2>/dev/null; do sleep 1; tick=$((tick + 1)); [ $((tick % 120)) = 0 ] || continue;"
+            f" before=$size; size=$(du -sb {COPY}); [ \"$size\" != \"$before\" ] || {{ echo no progress at $size >&2; kill $copier; exit 1; }};"
+            " done; wait $copier",
+            1800,
         )
         if copied.returncode:
             self.stuck.append(f"the files cannot be read: {copied.stderr}")

@@ -38,7 +38,7 @@ pub const BUFFERS_MAX: usize = 64;
 /// The pool size per mount from which the servers' connection limits are computed. A mount on a large machine
 /// uses more connections, but a cluster has far fewer such machines than [`MOUNTS_MAX`].
 const CONNECTIONS_PER_MOUNT: usize = 8;
-/// The time allowed between the first and the last byte of a frame. Peers normally transfer gigabytes per
+/// The time allowed for a frame's message, and for each 128 KiB of its payload. Peers normally transfer gigabytes per
 /// second. [`frame_deadline`] extends this time on slow networks.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
 /// The time allowed for a response. It must cover a large sync on a slow disk.

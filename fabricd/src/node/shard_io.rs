@@ -9,6 +9,11 @@ use kos_types::{NodeId, Policy, Result, StripeId};
 use super::MetadataServer;
 
 impl MetadataServer {
+    /// Stores a stripe for a mount, which tries again if the error is `Stale`.
+    pub(crate) fn write_stripe_for_mount(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
+        self.state.write_stripe(policy, data).map_err(|e| self.state.stripes.pool.repeatable(e))
+    }
+
     /// Pairs `node` with its address. The address is `None` for a node that is no member.
     fn with_address(&self, node: NodeId) -> (NodeId, Option<SocketAddr>) {
         let other = self.state.stripes.pool.nodes().find(node);

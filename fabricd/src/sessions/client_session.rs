@@ -79,6 +79,10 @@ impl ClientSession for Session {
         }
     }
 
+    fn record_progress(&self) {
+        self.store_stripe(|| ());
+    }
+
     fn set_client_version(&self, version: u32) {
         let mut table = lock(&self.sessions.table);
         if !table.client_mounts.contains_key(&self.number) {

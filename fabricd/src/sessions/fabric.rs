@@ -260,7 +260,7 @@ impl fabric::Stripes for Session {
 
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
         self.write_stripe_checked(policy, || {
-            self.store_stripe(|| self.sessions.node.write_stripe(policy, data))
+            self.store_stripe(|| self.sessions.node.write_stripe_for_mount(policy, data))
         })
     }
 

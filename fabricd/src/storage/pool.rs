@@ -154,6 +154,24 @@ impl Pool {
         }
     }
 
+    /// Turns a cluster's failure to store a stripe into `Stale` if the nodes may only be busy. The mount then writes the
+    /// stripe again until its own deadline, instead of failing the program's call.
+    pub(crate) fn repeatable(&self, error: Error) -> Error {
+        let Backend::Remote(remote) = &self.backend else { return error };
+        let is_busy = match error.kind() {
+            Kind::TimedOut => true,
+            Kind::NoSpace => {
+                remote.nodes.working() < 2 && remote.nodes.all().iter().any(|node| node.is_disk_stalled())
+            }
+            _ => false,
+        };
+        if is_busy {
+            Error::new(Kind::Stale, format!("the nodes are too slow: {}", error.step()))
+        } else {
+            error
+        }
+    }
+
     /// Returns the disks or nodes that accept new shards at this moment.
     pub(crate) fn placement_view(&self) -> PlacementView {
         match &self.backend {

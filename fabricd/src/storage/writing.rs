@@ -351,7 +351,7 @@ impl Stripes {
                 lacking if lacking <= policy.geometry.m() => durable.defective.push(*id),
                 _ => {
                     self.pool.free(&out);
-                    return Err(error);
+                    return Err(self.pool.repeatable(error));
                 }
             }
         }

@@ -20,8 +20,9 @@ use super::write_window::WriteWindow;
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// A smaller stripe does not wait in a write window, so that small files are not delayed by large ones.
 const WINDOWED_BYTES_MIN: usize = 256 << 10;
-/// The pause before a file's stripes are written for the third time or more.
+/// The pause before a file's stripes are written for the third time. It doubles with each further attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const TIMEOUT_MESSAGE: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
 /// A function that sends commits to the leader, and returns one result for each.
@@ -179,7 +180,8 @@ fn is_stale<T>(result: &Result<T>) -> bool {
 }
 
 /// Calls [`write`], and repeats it with new stripes for each file whose stripes the leader does not know. The leader
-/// reports that with `Stale`, in two cases:
+/// reports that with `Stale`, in three cases:
+/// - Too many nodes were too slow to store the stripe.
 /// - It has restarted or was elected during the flush, which can happen any number of times.
 /// - The stripe is shared with another file. That file's commit should have registered the stripe, but was refused.
 ///
@@ -199,7 +201,8 @@ fn write_until_known<F: Fabric>(
         if due.is_empty() {
             return results;
         }
-        std::thread::sleep(std::mem::replace(&mut delay, RETRY_DELAY));
+        std::thread::sleep(delay);
+        delay = (2 * delay).clamp(RETRY_DELAY, RETRY_DELAY_MAX);
         due.into_iter().zip(write(context, policy, &again)).for_each(|(at, result)| results[at] = result);
     }
 }

@@ -159,6 +159,11 @@ impl LeaseLinkShared {
     /// - Those changes may be waiting for a lease recall to be handled.
     fn send_deferred_reports(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
+            if crate::transport::progress::take_slow_send() {
+                // The leader does not see shards that go to other nodes. If it rejects the report or is unreachable,
+                // the transfer's next step causes another report.
+                drop(self.client.call_once(&crate::protocol::message::MountRequest::Progress));
+            }
             self.client.resend_reports();
             self.client.report_cache_opens();
             self.client.report_sealed_opens();

@@ -77,7 +77,7 @@ use crate::client::borrowed_copies::BorrowedCopies;
 use crate::client::lock_set::LockSet;
 use crate::client::shared_cache::SharedMetadataCache;
 use crate::discovery::address::Address;
-use crate::limits::{CLOSES_PER_REQUEST_MAX, RESPONSE_DEADLINE, TRAILER_BYTES_MAX, frame_deadline};
+use crate::limits::{CLOSES_PER_REQUEST_MAX, RESPONSE_DEADLINE, TRAILER_BYTES_MAX};
 use crate::protocol::leases::LeaseHandler;
 use crate::protocol::message::{
     ClientId, ControlInfo, MountOutcome, MountRequest, MountResponse, SessionClaim, decode_with_trailer,
@@ -486,7 +486,6 @@ fn round_trip(
     if header.data != expected {
         return Err(broken(format!("received {} bytes, expected {expected}", header.data)));
     }
-    frame::read_exact_until(stream, &mut out.bytes[..expected], frame_deadline())
-        .map_err(TransportError::Unanswered)?;
+    frame::read_payload(stream, &mut out.bytes[..expected], || ()).map_err(TransportError::Unanswered)?;
     Ok(outcome)
 }

@@ -450,7 +450,7 @@ fn serve_requests(
             }
             Err(e) => return Err(e),
         };
-        frame::read_exact_until(stream, data.head(header.data), frame_deadline())?;
+        frame::read_payload(stream, data.head(header.data), || ())?;
         if std::mem::take(&mut may_use_rdma) && transport_requests::negotiate(stream, &message)? {
             continue;
         }

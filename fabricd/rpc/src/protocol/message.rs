@@ -307,6 +307,8 @@ pub(crate) enum MountRequest {
     AssignSmallStripe(Policy),
     /// See `Fabric::empty_dir`.
     EmptyDir(Ino, Viewer, TreeRemoval),
+    /// Reports that a slow transfer of file data has advanced.
+    Progress,
 }
 
 impl MountRequest {

@@ -145,6 +145,9 @@ pub trait ClientSession: Fabric + 'static {
     /// Records that a request or a new connection has arrived, which shows that the client is alive.
     fn record_activity(&self);
 
+    /// Records that the client's file data is on its way, although slowly. Its recalls then get more time.
+    fn record_progress(&self);
+
     /// Records the newest cluster version that the client supports.
     fn set_client_version(&self, version: u32);
 

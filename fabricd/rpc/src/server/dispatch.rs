@@ -37,6 +37,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         }
         MountRequest::Empty | MountRequest::Settle { .. } => MountResponse::Done,
         MountRequest::OpenWriter(ino) => MountResponse::Opened(session.open_writer(ino)?, None),
+        MountRequest::Progress => acknowledge(|| session.record_progress()),
         MountRequest::CacheOpens(opens) => acknowledge(|| session.record_cache_opens(&opens)),
         MountRequest::Lookup(parent, name) => MountResponse::Attr(session.lookup(parent, &name)?),
         MountRequest::Attr(ino) => MountResponse::Attr(session.attr(ino)?),

@@ -330,7 +330,7 @@ fn serve_mount<H: RpcBackend>(
             &mut small
         };
         data.resize(header.data, 0);
-        frame::read_exact_until(stream, &mut *data, frame_deadline())?;
+        frame::read_payload(stream, &mut *data, || session.record_progress())?;
         if let Ok(MountRequest::Version(stated)) = request {
             version = stated;
         }

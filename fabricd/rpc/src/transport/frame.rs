@@ -12,6 +12,7 @@ use rustix::net::{
     SendFlags, recvmsg, sendmsg,
 };
 
+use super::progress::{Transfer, record_slow_send};
 use crate::limits::{DATA_BYTES_MAX, MESSAGE_BYTES_MAX, frame_deadline};
 
 const HEADER_BYTES: usize = 8;
@@ -56,6 +57,29 @@ pub(crate) fn read_exact_until(mut stream: impl Read, mut out: &mut [u8], until:
     Ok(())
 }
 
+/// Reads a frame's payload, for as long as it keeps arriving. Calls `is_arriving` now and then while that is slow.
+pub(crate) fn read_payload(
+    mut stream: impl Read,
+    mut out: &mut [u8],
+    is_arriving: impl Fn(),
+) -> io::Result<()> {
+    let mut transfer = Transfer::new(Instant::now());
+    while !out.is_empty() {
+        let count = read_some(out, |out| stream.read(out))?;
+        if count == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        out = &mut out[count..];
+        let now = Instant::now();
+        if transfer.advance(count, now) {
+            is_arriving();
+        } else if !out.is_empty() && transfer.has_stalled(now) {
+            return Err(ErrorKind::TimedOut.into());
+        }
+    }
+    Ok(())
+}
+
 /// Whether the error is a read or write timeout.
 pub(crate) fn is_timeout(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
@@ -68,7 +92,7 @@ pub(crate) fn is_timeout(e: &io::Error) -> bool {
 /// descriptors, so the kernel closes any that the peer passes.
 pub(crate) fn receive(mut stream: impl Read, message: &mut Vec<u8>) -> io::Result<Option<FrameHeader>> {
     let mut bytes = [0; HEADER_BYTES];
-    let first = read_first(&mut bytes, |bytes| stream.read(bytes))?;
+    let first = read_some(&mut bytes, |bytes| stream.read(bytes))?;
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
 }
 
@@ -80,7 +104,7 @@ pub(crate) fn receive_file(
     file: &mut Option<OwnedFd>,
 ) -> io::Result<Option<FrameHeader>> {
     let mut bytes = [0; HEADER_BYTES];
-    let first = read_first(&mut bytes, |bytes| read_file(stream, bytes, file))?;
+    let first = read_some(&mut bytes, |bytes| read_file(stream, bytes, file))?;
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
 }
 
@@ -97,8 +121,8 @@ fn read_file(stream: &UnixStream, out: &mut [u8], file: &mut Option<OwnedFd>) ->
     Ok(read.bytes)
 }
 
-/// Performs the first read of a frame, retrying on EINTR. Returns 0 at the end of the stream.
-fn read_first(bytes: &mut [u8], mut read: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<usize> {
+/// Performs one read, retrying on EINTR. Returns 0 at the end of the stream.
+fn read_some(bytes: &mut [u8], mut read: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match read(bytes) {
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
@@ -184,7 +208,7 @@ fn send_with(
     mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
 ) -> io::Result<()> {
     let header = header(message, data.iter().map(|part| part.len()).sum())?;
-    let until = frame_deadline();
+    let mut transfer = Transfer::new(Instant::now());
     // The payload has up to three parts: a shard's header, data and checksums.
     let mut parts = [IoSlice::new(&[]); 2 + PARTS_MAX];
     parts[..2].copy_from_slice(&[IoSlice::new(&header), IoSlice::new(message)]);
@@ -193,12 +217,17 @@ fn send_with(
     while rest.iter().any(|part| !part.is_empty()) {
         // Check the deadline before writing rather than after, so that a completely sent frame is never
         // reported as an error.
-        if Instant::now() > until {
+        if transfer.has_stalled(Instant::now()) {
             return Err(ErrorKind::TimedOut.into());
         }
         match write(rest) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
-            Ok(count) => IoSlice::advance_slices(&mut rest, count),
+            Ok(count) => {
+                IoSlice::advance_slices(&mut rest, count);
+                if transfer.advance(count, Instant::now()) {
+                    record_slow_send();
+                }
+            }
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(e) => return Err(e),
         }

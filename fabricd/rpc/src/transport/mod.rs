@@ -16,6 +16,7 @@ pub(crate) mod dialer;
 pub(crate) mod duplex;
 pub(crate) mod frame;
 pub(crate) mod preamble;
+pub(crate) mod progress;
 pub(crate) mod rdma;
 pub(crate) mod socket;
 pub(crate) mod stream;
