@@ -41,6 +41,7 @@ def failed_first_listing_leaves_nothing(case: Case) -> None:
 @test("standalone")  # In the cluster, other tests could use up the limit of 20 events a minute.
 def refused_keys_are_reported(case: Case) -> None:
     case.link({"f": b"data"})
+    case.run("chmod 755 d")  # The events omit the details of a private directory.
     case.proxy.respond = lambda _: s3_error(403, "AccessDenied", "This key was revoked")
     equal(case.probe("read('d/f')"), "EACCES")
     equal(case.fatal_signal("read_mapped('d/f')"), "BUS")
