@@ -9,6 +9,7 @@
 //! - `builtin` contains the built-in kernels.
 //! - `registry`, `manifest`, `headers` and `signers` load and verify all other kernels from `/kos/kernels`.
 //! - `cpu`, `gpu` (CUDA), `opencl` and `wasm` are the backends that run kernels.
+//! - `in_place` fails a restarted task that has already modified its input.
 //! - `partition` divides a kernel's grid of blocks among the tasks of a job.
 
 mod builtin;
@@ -18,6 +19,7 @@ mod device;
 mod faults;
 mod gpu;
 mod headers;
+mod in_place;
 mod manifest;
 mod opencl;
 mod partition;
@@ -108,6 +110,7 @@ impl KernelLaunch {
     /// Runs the kernel and flushes its output files.
     fn run(&self) -> Result<(), KernelError> {
         if let Some(kernel) = builtin::find(&self.name) {
+            registry::refuse_namesake(&self.name, self.grid.is_some())?;
             return self.run_built_in(&kernel);
         }
         let kernel = registry::resolve_for_job(&self.name)?;
@@ -126,6 +129,7 @@ impl KernelLaunch {
             let builtin::GpuVersion { kernel, grid, block } = for_gpu(&values)?;
             return Self { grid: Some(grid), block, ..self.clone() }.run_compiled(&kernel, &values);
         }
+        values.begin_writes()?;
         (kernel.run)(&values)?;
         values.sync()
     }

@@ -74,6 +74,20 @@ pub(crate) fn resolve_for_job(name: &str) -> Result<RegistryKernel, KernelError>
     }
 }
 
+/// Fails if a job names a built-in kernel, but may mean a directory of the same name: the directory is the user's own, or
+/// the job has a grid, which only the directory's kernel would use. Running that kernel instead would let any user
+/// replace a built-in kernel.
+pub(crate) fn refuse_namesake(name: &str, has_grid: bool) -> Result<(), KernelError> {
+    let path = dir().join(name);
+    match fs::symlink_metadata(&path) {
+        Ok(found) if has_grid || found.uid() == geteuid().as_raw() => Err(KernelError::new(format!(
+            "{name} is both a built-in kernel and the directory {}; rename the directory",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Prints one line for each kernel, and one for each of its archived versions.
 pub(crate) fn list() -> Result<(), KernelError> {
     let error = |e: io::Error| KernelError::new(format!("{}: {e}", dir().display()));

@@ -9,6 +9,7 @@ use memmap2::{Mmap, MmapMut, MmapOptions};
 
 use super::KernelError;
 use super::builtin::Element;
+use super::in_place::InPlaceUpdate;
 use super::manifest::{Direction, Extent, Number, Parameter};
 
 /// A mapped file argument. If several arguments name the same file, they share one mapping and therefore one
@@ -61,6 +62,8 @@ pub(super) enum ArgumentView<'a> {
 pub(super) struct KernelArguments {
     all: Vec<ArgumentValue>,
     files: Vec<MappedFile>,
+    /// Set if the kernel writes a file that it also reads.
+    in_place: Option<InPlaceUpdate>,
 }
 
 impl KernelArguments {
@@ -74,7 +77,7 @@ impl KernelArguments {
                 names.join(", ")
             )));
         }
-        let mut values = Self { all: Vec::new(), files: Vec::new() };
+        let mut values = Self { all: Vec::new(), files: Vec::new(), in_place: None };
         let named = || parameters.iter().zip(words);
         for (parameter, word) in named() {
             let value = match parameter.direction {
@@ -91,7 +94,26 @@ impl KernelArguments {
         for (at, (parameter, word)) in named().enumerate() {
             values.check(parameters, at, parameter, word)?;
         }
+        if let Some(at) = (0..words.len()).find(|&at| values.is_modified_in_place(parameters, at)) {
+            values.in_place = InPlaceUpdate::check(&words[at])?;
+        }
         Ok(values)
+    }
+
+    /// Whether the kernel writes the argument at index `at`, and reads the same file through this or another argument.
+    fn is_modified_in_place(&self, parameters: &[Parameter], at: usize) -> bool {
+        let file = |at: usize| match self.all[at] {
+            ArgumentValue::MappedFile(index, ..) => Some(self.files[index].id),
+            ArgumentValue::Number(_) => None,
+        };
+        let is_read = |at: usize| matches!(parameters[at].direction, Some(Direction::In | Direction::InOut));
+        matches!(parameters[at].direction, Some(Direction::Out | Direction::InOut))
+            && (0..parameters.len()).any(|other| is_read(other) && file(other) == file(at))
+    }
+
+    /// Every backend calls this once, immediately before the files can change.
+    pub(super) fn begin_writes(&self) -> Result<(), KernelError> {
+        self.in_place.as_ref().map_or(Ok(()), InPlaceUpdate::begin)
     }
 
     fn map_file(
@@ -169,7 +191,7 @@ impl KernelArguments {
 
     /// Returns the minimum file size in bytes for the parameter at index `at`, computed from its declared
     /// shape. Returns `None` on overflow.
-    pub(super) fn required_bytes(&self, parameters: &[Parameter], at: usize) -> Option<u64> {
+    fn required_bytes(&self, parameters: &[Parameter], at: usize) -> Option<u64> {
         let extent = |extent: &Extent| match extent {
             Extent::Number(count) => Some(*count),
             Extent::Name(name) => {

@@ -40,6 +40,7 @@ pub(super) fn run(
             return Err(KernelError::new("a WebAssembly kernel cannot be split: remove `parts`"));
         }
         let (path, module) = (kernel.dir.join(file), kernel.bytes(file));
+        values.begin_writes()?;
         return wasm::run_kernel(&path, module, &kernel.manifest, values, launch.blocks()?);
     }
     wasm::refuse_fuel()?;
@@ -47,7 +48,9 @@ pub(super) fn run(
     let part = launch.split(kernel)?;
     let share = part.map_or_else(|| BlockSet::whole(grid), |(part, axis)| BlockSet::of(grid, axis, part));
     let library = compile::library(kernel, launch.block)?;
-    grid::run(grid::load(&library)?, &values.pointers(), grid, share);
+    let loaded = grid::load(&library)?;
+    values.begin_writes()?;
+    grid::run(loaded, &values.pointers(), grid, share);
     Ok(())
 }
 

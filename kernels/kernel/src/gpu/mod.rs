@@ -62,6 +62,7 @@ pub(super) fn run(
     let stage = StagedArguments::new(&stream, &kernel.manifest.arguments, values, is_part)?;
     stage.upload()?;
     stream.launch(&loaded, count, launch.block, stage.arguments())?;
+    values.begin_writes()?;
     stage.download()?;
     Ok(true)
 }

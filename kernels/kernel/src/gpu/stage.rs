@@ -25,9 +25,6 @@ pub(crate) struct HostFile<'a> {
     /// The address at which the file is mapped in this process.
     pub(crate) host: usize,
     pub(crate) bytes: usize,
-    /// The length of the output-only region at the start of the file. The kernel never reads this region, so
-    /// it is not uploaded.
-    write_only_bytes: usize,
     pub(crate) is_written: bool,
 }
 
@@ -58,11 +55,10 @@ struct StagedFile<'a> {
 }
 
 impl StagedFile<'_> {
-    /// Returns the transfer range from offset `from` to the end of the file.
-    fn transfer_range(&self, from: usize) -> TransferRange<'_> {
+    fn transfer_range(&self) -> TransferRange<'_> {
         TransferRange {
             file: self.host_file.file,
-            range: from..self.host_file.bytes,
+            range: 0..self.host_file.bytes,
             memory: self.backing.address(),
         }
     }
@@ -82,18 +78,15 @@ pub(super) struct StagedArguments<'a> {
 impl<'a> StagedArguments<'a> {
     /// Allocates GPU memory for the file arguments, without uploading them yet.
     ///
-    /// If `is_part` is set, other tasks run other parts of the same grid. Every file is then uploaded in
-    /// full, and only changed bytes are written back.
+    /// If `is_part` is set, other tasks run other parts of the same grid. Only changed bytes are then
+    /// written back.
     pub(super) fn new(
         stream: &'a CudaStream<'a>,
         parameters: &[Parameter],
         values: &'a KernelArguments,
         is_part: bool,
     ) -> Result<Self, KernelError> {
-        let mut host_files = files(parameters, values);
-        if is_part {
-            host_files.values_mut().for_each(|host_file| host_file.write_only_bytes = 0);
-        }
+        let host_files = files(parameters, values);
         let (service, mut resident) = acquire_resident(stream, &host_files);
         let copies = |host_file: &HostFile<'_>| if is_part && host_file.is_written { 2 } else { 1 };
         let own = host_files.iter().filter(|(id, _)| !resident.contains_key(id));
@@ -133,17 +126,10 @@ impl<'a> StagedArguments<'a> {
         &self.arguments
     }
 
-    /// Uploads the bytes that the kernel may read.
+    /// Uploads the files. That includes the outputs, so that unwritten elements keep their values, as on CPUs.
     pub(super) fn upload(&self) -> Result<(), KernelError> {
-        let own = || self.files.iter().filter(|staged| matches!(staged.backing, GpuBacking::Private(_)));
-        for StagedFile { host_file, backing, .. } in
-            own().filter(|staged| staged.host_file.write_only_bytes > 0)
-        {
-            // Zero the bytes that are not uploaded, so that the job cannot see another job's leftover data.
-            self.stream.clear(backing.address(), host_file.write_only_bytes)?;
-        }
-        let pieces: Vec<_> =
-            own().map(|staged| staged.transfer_range(staged.host_file.write_only_bytes)).collect();
+        let own = self.files.iter().filter(|staged| matches!(staged.backing, GpuBacking::Private(_)));
+        let pieces: Vec<_> = own.map(StagedFile::transfer_range).collect();
         self.copier.upload(&pieces)?;
         for StagedFile { host_file, backing, original } in &self.files {
             if let Some(original) = original {
@@ -156,10 +142,8 @@ impl<'a> StagedArguments<'a> {
     /// Copies the writable arguments from GPU memory back to their files.
     pub(super) fn download(self) -> Result<(), KernelError> {
         let written = || self.files.iter().filter(|staged| staged.host_file.is_written);
-        let whole: Vec<_> = written()
-            .filter(|staged| staged.original.is_none())
-            .map(|staged| staged.transfer_range(0))
-            .collect();
+        let whole: Vec<_> =
+            written().filter(|staged| staged.original.is_none()).map(StagedFile::transfer_range).collect();
         self.copier.download(&whole)?;
         for staged in written() {
             if let Some(original) = &staged.original {
@@ -173,7 +157,7 @@ impl<'a> StagedArguments<'a> {
     /// results of other tasks, which update the same file concurrently.
     fn download_changes(&self, staged: &StagedFile<'_>, original: &DeviceBuffer) -> Result<(), KernelError> {
         let host = staged.host_file.host;
-        self.copier.for_each_chunk(&[staged.transfer_range(0)], |[new, old], piece, chunk| {
+        self.copier.for_each_chunk(&[staged.transfer_range()], |[new, old], piece, chunk| {
             let new = new.download(piece.memory + chunk.start as u64, chunk.len())?;
             let old = old.download(original.0 + chunk.start as u64, chunk.len())?;
             copy_changes(new, old, ptr::with_exposed_provenance_mut(host + chunk.start));
@@ -217,13 +201,8 @@ pub(crate) fn files<'a>(
     for (at, argument) in values.arguments().enumerate() {
         let ArgumentView::MappedFile { id, file, host, bytes } = argument else { continue };
         let (host, direction) = (host.expose_provenance(), parameters[at].direction);
-        let (is_written, is_shaped) = (direction != Some(Direction::In), !parameters[at].shape.is_empty());
-        let shaped =
-            values.required_bytes(parameters, at).filter(|_| direction == Some(Direction::Out) && is_shaped);
-        let unread = shaped.map_or(0, |shaped| shaped.min(bytes as u64) as usize);
-        let host_file =
-            all.entry(id).or_insert(HostFile { file, host, bytes, write_only_bytes: unread, is_written });
-        host_file.write_only_bytes = host_file.write_only_bytes.min(unread);
+        let is_written = direction != Some(Direction::In);
+        let host_file = all.entry(id).or_insert(HostFile { file, host, bytes, is_written });
         if is_written {
             // Switch to this argument's writable descriptor and mapping. An earlier argument may have opened
             // the same file read-only under another path.

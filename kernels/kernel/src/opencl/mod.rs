@@ -50,6 +50,7 @@ pub(super) fn run(
         DevicePreference::from_env()? == DevicePreference::Auto && !kernel.manifest.source.is_opencl_only();
     match prepared {
         Ok((device, compiled)) => {
+            values.begin_writes()?;
             launch::run(&device, &compiled, &range, &kernel.manifest.arguments, values).map(|()| true)
         }
         Err(KernelError(why)) if may_use_cpu => {

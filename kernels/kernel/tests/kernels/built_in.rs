@@ -68,3 +68,44 @@ fn same_file_twice_is_rejected() {
     let x = mount.write_values("x", &[1f32; 4]);
     assert!(mount.fails(&["axpy_f32", "-", "1,1,1", "2", &x, &x]).contains("same file for two arguments"));
 }
+
+#[test]
+fn kernel_with_the_name_of_a_built_in_kernel_is_refused() {
+    let mount = FakeMount::new();
+    mount.kernel(
+        "fill_f32",
+        &["out f32 x", "f32 value"],
+        "__global__ void fill_f32(float *x, float value) {}",
+    );
+    let x = mount.write_values("x", &[1f32]);
+    assert!(mount.fails(&["fill_f32", "1,1,1", "1,1,1", &x, "2"]).contains("rename the directory"));
+    assert_eq!(mount.values::<f32>("x"), [1.0]);
+}
+
+#[test]
+fn restarted_task_does_not_modify_its_input_again() {
+    let mount = FakeMount::new();
+    mount.kernel("add", &["inout f32 x"], "__global__ void add(float *x) { x[0] += 1; }");
+    mount.kernel(
+        "alias",
+        &["in f32 x", "out f32 y"],
+        "__global__ void alias(float *x, float *y) { *y = *x + 1; }",
+    );
+    let (x, y) = (mount.write_values("x", &[1f32]), mount.write_values("y", &[0f32]));
+    for (job, words, may_repeat, expected) in [
+        ("1", &["axpy_f32", "-", "1,1,1", "1", &x, &y][..], false, 1.0),
+        ("2", &["add", "1,1,1", "1,1,1", &y], false, 2.0),
+        ("3", &["alias", "1,1,1", "1,1,1", &y, &y], false, 3.0),
+        ("4", &["alias", "1,1,1", "1,1,1", &x, &y], true, 2.0),
+    ] {
+        let result = mount.path("jobs").join(job).join("result");
+        std::fs::create_dir_all(&result).expect("mkdir");
+        let succeeds = |attempt| {
+            let mut command = mount.command(words);
+            command.env("KOS_RESULT", &result).env("KOS_ATTEMPT", attempt).env("KOS_DEVICE", "cpu");
+            command.output().expect("the program").status.success()
+        };
+        assert_eq!((succeeds("1"), succeeds("2")), (true, may_repeat), "{words:?}");
+        assert_eq!(mount.values::<f32>("y"), [expected], "{words:?}");
+    }
+}

@@ -82,14 +82,15 @@ fn files_round_trip_with_and_without_pinning() {
 }
 
 #[test]
-fn output_only_file_is_not_uploaded() {
-    let saxpy = Saxpy::new("out", SAXPY);
+fn unwritten_elements_of_an_output_keep_their_values_as_on_cpus() {
+    let source =
+        "__global__ void saxpy(float a, const float *x, float *y, int n) { if (threadIdx.x == 0) y[0] = a; }";
+    let saxpy = Saxpy::new("out", source);
     for refused in ["refused=4", ""] {
         saxpy.mount.write_values("x", &[1f32, 2.0]);
         saxpy.mount.write_values("y", &[5f32, 6.0, 7.0]);
         saxpy.runs(refused, ["x", "y"], 2);
-        let y = saxpy.mount.values::<f32>("y");
-        assert_eq!(y, [2.0, 4.0, 7.0], "the output starts zeroed, and its tail is unchanged");
+        assert_eq!(saxpy.mount.values::<f32>("y"), [2.0, 6.0, 7.0]);
     }
 }
 
