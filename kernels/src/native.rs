@@ -60,6 +60,8 @@ impl NativeExecutor {
         let mut command = Command::new(program);
         // Set the name that `ps` shows, because the path in `program` may not be descriptive.
         command.arg0("fabricd").args(args).env_clear().stdin(OwnedFd::from(input)).stdout(Stdio::piped());
+        // The launcher searches for the GPU driver's programs. Tasks do not inherit its environment.
+        command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         let mut launcher = command.spawn().map_err(failed)?;
         // The `Command` still holds a copy of the launcher's end of the socket. Drop it to close that copy.
         drop(command);

@@ -24,6 +24,7 @@ mod config;
 pub(crate) mod disk_tmp;
 mod empty_dirs;
 pub(crate) mod entrance;
+mod foreign_gpus;
 mod gpu_driver;
 mod host_mounts;
 mod hosts;
@@ -247,7 +248,9 @@ impl SandboxFactory {
         resources: SandboxResources,
         task_reader: Option<File>,
     ) -> io::Result<SandboxProcess> {
+        let hides_gpus = self.hides_gpus(task)?;
         let namespaces = match resources {
+            SandboxResources::Light if hides_gpus => libc::CLONE_NEWNS,
             SandboxResources::Light => 0,
             _ if task.sandbox == Sandbox::Host => NAMESPACES & !libc::CLONE_NEWIPC,
             _ => NAMESPACES,
@@ -264,7 +267,7 @@ impl SandboxFactory {
                 // Close the child's copy of the error pipe's read end, which leaves the launcher as the only
                 // reader. The child can then tell from the pipe whether the launcher has exited.
                 drop(why);
-                exit_child(self.child(task, &resources, task_reader, error_writer.into()))
+                exit_child(self.child(task, (&resources, hides_gpus), task_reader, error_writer.into()))
             }
         }
     }
@@ -283,6 +286,12 @@ impl SandboxFactory {
     /// Landlock's first version forbids all renames between directories, so only a task that asks for restrictions gets it.
     fn uses_landlock(&self, task: &Task) -> bool {
         self.config.landlock_version >= if task.has_path_restrictions() { 1 } else { landlock::RENAMES }
+    }
+
+    /// Whether mounts must hide other jobs' GPUs from a full or light sandbox, because Landlock does not.
+    fn hides_gpus(&self, task: &Task) -> io::Result<bool> {
+        let is_needed = self.has_namespaces && task.sandbox != Sandbox::Host && !self.uses_landlock(task);
+        Ok(is_needed && foreign_gpus::exist(task)?)
     }
 
     fn rules(&self, task: &Task, is_full: bool) -> io::Result<Rc<landlock::LandlockRuleset>> {
@@ -380,7 +389,7 @@ impl SandboxFactory {
     fn child(
         &self,
         task: &Task,
-        resources: &SandboxResources,
+        (resources, hides_gpus): (&SandboxResources, bool),
         task_reader: Option<File>,
         mut error_writer: File,
     ) -> i32 {
@@ -390,6 +399,9 @@ impl SandboxFactory {
             let local = paths::localize(task, &self.config, &Filesystem::at(&self.config.mount)?)?;
             // Switching to the submitter's filesystem IDs has cleared the parent-death signal.
             die_with_launcher(&error_writer)?;
+            if hides_gpus {
+                foreign_gpus::hide(task)?;
+            }
             match resources {
                 SandboxResources::Light => Ok(program::run(&local, self, false, None, &mut error_writer)),
                 SandboxResources::Full { group, network } => {

@@ -2,9 +2,10 @@
 //! because they must match the version of the machine's kernel module.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, io};
 
 use super::with_context;
 use crate::image::ImageConfig;
@@ -18,7 +19,9 @@ const LIBRARIES: [&str; 5] =
 /// The tag that `ldconfig -p` prints for libraries of this architecture. It is used to skip the 32-bit
 /// libraries that the driver also installs.
 const ABI: &str = if cfg!(target_arch = "aarch64") { "AArch64" } else { "x86-64" };
-const NVIDIA_SMI: &str = "/usr/bin/nvidia-smi";
+const NVIDIA_SMI: &str = "nvidia-smi";
+/// The directories that are searched after those of `PATH`.
+const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin";
 const PROGRAM_DIR: &str = "/run/nvidia/bin";
 const LIBRARY_DIR: &str = "/run/nvidia/lib";
 /// The directory that the startup scripts of an Apptainer image add to `LD_LIBRARY_PATH`.
@@ -44,8 +47,17 @@ pub(super) fn files(image: &ImageConfig) -> io::Result<Vec<(PathBuf, PathBuf)>> 
     let listing = String::from_utf8_lossy(&listing.stdout);
     let dir = Path::new(if image.is_apptainer() { APPTAINER_LIBRARY_DIR } else { LIBRARY_DIR });
     let libraries = libraries(&listing).into_iter().map(|(name, path)| (dir.join(name), PathBuf::from(path)));
-    let program = (Path::new(PROGRAM_DIR).join("nvidia-smi"), PathBuf::from(NVIDIA_SMI));
-    Ok(libraries.chain([program]).filter(|(_, path)| path.is_file()).collect())
+    let program = find_program(NVIDIA_SMI, &env::var_os("PATH").unwrap_or_default());
+    let program = program.map(|path| (Path::new(PROGRAM_DIR).join(NVIDIA_SMI), path));
+    Ok(libraries.filter(|(_, path)| path.is_file()).chain(program).collect())
+}
+
+/// Finds a program on a search path, and resolves links. The path must be the agent's and never a job's, because the file
+/// is mounted without a check of the job's permissions.
+fn find_program(name: &str, search_path: &OsStr) -> Option<PathBuf> {
+    let dirs =
+        env::split_paths(search_path).chain(env::split_paths(SYSTEM_PATH)).filter(|dir| dir.is_absolute());
+    dirs.filter_map(|dir| dir.join(name).canonicalize().ok()).find(|path| path.is_file())
 }
 
 /// Appends the driver's directories to the search paths in a job's environment.
@@ -75,6 +87,17 @@ fn libraries(listing: &str) -> BTreeMap<&str, &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn program_is_found_on_the_search_path_and_then_in_system_directories() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let program = dir.path().canonicalize().expect("exists").join(NVIDIA_SMI);
+        std::fs::write(&program, "").expect("write");
+        let path = format!("/none:.:{}", dir.path().display());
+        assert_eq!(find_program(NVIDIA_SMI, path.as_ref()), Some(program));
+        assert!(find_program("env", path.as_ref()).is_some());
+        assert_eq!(find_program("Cargo.toml", path.as_ref()), None, "relative directories are skipped");
+    }
 
     #[test]
     fn only_native_driver_libraries_are_selected() {

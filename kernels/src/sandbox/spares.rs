@@ -32,6 +32,8 @@ pub(super) struct SpareKind {
     /// The socket of the GPU memory service, if the task has a GPU.
     gpu_memory: Option<PathBuf>,
     protects_procfs: bool,
+    /// The task's GPUs, if mounts hide the others because Landlock cannot.
+    shown_gpus: Option<Vec<crate::Gpu>>,
     /// What the sandbox's `/etc/passwd` and its further mounts depend on.
     identity: (u32, Option<PathBuf>, Site),
 }
@@ -64,6 +66,8 @@ impl SpareKind {
                 covered,
                 gpu_memory,
                 protects_procfs,
+                shown_gpus: (sandbox_config.landlock_version < super::landlock::RENAMES)
+                    .then(|| task.gpus.clone()),
                 identity: (task.gid, task.user_home.clone(), task.site.clone()),
             }
         })

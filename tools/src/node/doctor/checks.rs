@@ -66,12 +66,12 @@ pub(super) fn features(probe: &Probe) -> impl Iterator<Item = Finding> {
         let (level, message) = match feature {
             "landlock" => (
                 Level::Problem,
-                "no Landlock: jobs with `reads` or `writes` fail, and jobs can open other jobs' GPUs",
+                "no Landlock: jobs with `reads` or `writes` fail; install Linux 5.19 or later",
             ),
             "landlock-renames" => (
                 Level::Problem,
-                "Landlock 1: jobs with `reads` or `writes` cannot rename between directories, \
-                 and other jobs can open any GPU; install Linux 5.19 or later",
+                "Landlock 1: jobs with `reads` or `writes` cannot rename between directories; \
+                 install Linux 5.19 or later",
             ),
             "landlock-truncation" => (
                 Level::Warning,
