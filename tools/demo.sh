@@ -122,6 +122,7 @@ run_job() {
     say "4. Running a job that reads the copied files"
     cat >"$work/demo" <<'JOB'
 #!/bin/sh
+#KOS --readers=all
 set -eu
 mkdir -p "$KOS_RESULT"
 {

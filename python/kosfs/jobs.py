@@ -268,7 +268,7 @@ def _pickle_function(function: Callable[[], object], imports_main: bool) -> tupl
 def running_call(
     call: bytes, keys: Mapping[str, object], reads: Sequence[StrPath] = (), writes: Sequence[StrPath] = ()
 ) -> Iterator[Job]:
-    """Submits a pickled call, and removes its job afterwards, unless the call has left files in `work/`.
+    """Submits a pickled call, and removes its job afterwards, unless the call has left files in the job's directory.
 
     If `keys` restrict the job's access to files, the job may also use the paths in `reads` and `writes`.
     """
@@ -284,9 +284,9 @@ def running_call(
             yield job
         finally:
             job._stop()
-            if any((work := job.path / "work").iterdir()):
-                (job.path / "result/answer").unlink(missing_ok=True)
-                message = f"a function left files in {work}; move them, and then run `kos rm {job.id}`"
+            (job.path / "result/answer").unlink(missing_ok=True)
+            if used := [str(job.path / name) for name in ("work", "result") if any((job.path / name).iterdir())]:
+                message = f"a function left files in {' and '.join(used)}; move them, and then run `kos rm {job.id}`"
                 warnings.warn(message, RuntimeWarning, stacklevel=1)
             else:
                 job.remove()

@@ -36,7 +36,7 @@ def read(path: str) -> bytes:
         names = os.listxattr(path, follow_symlinks=False)
     except OSError:
         names = []
-    for name in [*names, "user.kos.upstream", "user.kos.export", "user.kos.losses"]:
+    for name in [*names, "user.kos.upstream", "user.kos.export", "user.kos.losses", "user.kos.summary"]:
         try:
             found += [name.encode(), os.getxattr(path, name, follow_symlinks=False)]
         except OSError:

@@ -23,20 +23,28 @@ def plant_files(s: Scenario, word: str) -> None:
         ! setfattr -n user.kos.export -v 's3://bucket/{word}invalid unknown={word}option' {word}export
         setfattr -n user.kos.export -v 's3://{word}bucket/run endpoint=http://{SWITCH}:1/{word}server' {word}export""")
     s.cleanup.callback(s.run, f"setfattr -x user.kos.export closed/{word}export")
-    s.run(f"kos quota closed/{word}quota --bytes 1G; kos snap create privacy", ROOT)
-    s.cleanup.callback(s.run, "kos snap rm privacy", ROOT)
+    s.run(f"kos quota closed/{word}quota --bytes 1G", ROOT)
     wait_until("the export has failed", lambda: s.run(f"grep {word}export.*failed /kos/sys/upstreams || :"))
 
 
 def plant_jobs(s: Scenario, word: str, listener: socket.socket) -> str:
-    """Runs private jobs, and returns the ID of one that keeps running. A callback waits for its answer meanwhile."""
-    s.run(f"""umask 077; cd closed; mkdir {word}cwd; cd {word}cwd
+    """Runs jobs with the default modes, and returns the ID of one that keeps running.
+
+    A callback waits for its answer meanwhile.
+    """
+    s.run(f"""umask 022; cd closed; mkdir {word}cwd; cd {word}cwd
         printf '#!/bin/sh\\n#KOS --callback=http://{SWITCH}:{listener.getsockname()[1]}/{word}callback\\n' > told
         echo 'unknown_{word}rejected = 1' > bad; ! kos submit bad
-        printf '#!/bin/sh\\n#KOS --name={word}title --env=A={word}variable\\n' > private
+        printf '#!/bin/sh\\n#KOS --env=A={word}variable\\n# {word}script\\n' > private
         echo 'echo {word}output | tee /tmp/{word}temporary; echo {word}result > $KOS_RESULT/a' >> private
-        echo sleep 1000 >> private""")
-    submit = f"umask 077; cd closed/{word}cwd; B={word}inherited kos submit"
+        echo 'echo {word}error >&2; echo {word}work > {word}file' >> private
+        echo sleep 1000 >> private
+        printf '#!/bin/sh\\n#KOS --readers=all --env=A={word}unshared\\n' > shared
+        printf '#!/bin/sh\\n#KOS --name={word}title\\n' > hidden; chmod 600 hidden
+        kos submit --wait shared hidden
+        /kos/bin/sbatch --wait --export=ALL,TOKEN={word}exported --wrap 'echo $TOKEN'
+        """)
+    submit = f"umask 022; cd closed/{word}cwd; B={word}inherited kos submit"
     job = s.track(s.run(f"{submit} private"))
     s.await_text(job, "output")
     image = Image(s)
@@ -61,6 +69,8 @@ def no_private_word_reaches_another_user(s: Scenario) -> None:
     assert any(line.startswith("curl") for line in lines), lines
     equal([line for line in lines if word in line], [])
 
+    s.run("kos snap create privacy", ROOT)
+    s.cleanup.callback(s.run, "kos snap rm privacy", ROOT)
     s.run(f"echo {word}control > public")
     console = s.run(f"kos serve --web {CONSOLE} > /dev/null 2>&1 & echo $!", ROOT)
     s.cleanup.callback(s.run, f"kill {console}", ROOT)

@@ -81,13 +81,14 @@ class DirectoryTest(Case):
         self.assertEqual((self.shared / "file").read_text(), "result")
 
     def test_files_are_kept_if_the_caller_is_outside_the_mount(self) -> None:
-        for ending, fails in (("pass", False), ("raise SystemExit(3)", True)):
+        cases = (("work", "pass", False), ("work", "raise SystemExit(3)", True), ("result", "pass", False))
+        for place, ending, fails in cases:
             before = jobs_and_calls()
             with chdir(self.local), self.assertWarns(RuntimeWarning) as warned, kosfs.Executor() as executor:
                 executor.submit(abs, 1).result()
-                saved = executor.submit(exec, f"open('file', 'w').close(); {ending}")
+                saved = executor.submit(exec, f"open('../{place}/file', 'w').close(); {ending}")
             self.assertEqual(saved.exception() is not None, fails)
             (kept,) = jobs_and_calls() - before
-            self.assertIn(f"{kept}/work", str(warned.warning))
-            self.assertTrue((kept / "work/file").exists())
+            self.assertIn(f"{kept}/{place}", str(warned.warning))
+            self.assertTrue((kept / place / "file").exists())
             run("kos", "rm", kept.name)

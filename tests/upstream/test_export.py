@@ -109,6 +109,7 @@ def snapshots_pass_through_a_bucket(case: Case) -> None:
     streams = uploaded(case)
     equal(sorted(streams), ["one", "two"])
     for name in streams:
-        case.run(f"{snap} receive copy --from {case.address}/{name}; diff -r /kos/snap/{name} copy", uid=ROOT)
+        case.run(f"{snap} receive copy --from {case.address}/{name}", uid=ROOT)
+        case.run(f"diff -r --no-dereference /kos/snap/{name} copy", uid=ROOT)
     case.put({"cut": streams["one"][:MIB]})
     case.fails(f"{snap} receive cut --from {case.address}/cut", uid=ROOT)

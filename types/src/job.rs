@@ -25,6 +25,10 @@ pub fn displaced_link_name(uid: u32, file_name: &[u8]) -> Option<Vec<u8>> {
 /// A read-only extended attribute of a job file that has been accepted but is still open. It holds the job's
 /// ID.
 pub const JOB_ID_XATTR: &str = "system.kos.job";
+/// A read-only extended attribute of a job's directory. It holds the public part of the job's specification.
+pub const JOB_SUMMARY_XATTR: &str = "user.kos.summary";
+/// A read-only extended attribute of a job's directory. It holds the octal mode of the job's file `spec`.
+pub const JOB_SPEC_MODE_XATTR: &str = "user.kos.spec-mode";
 /// `/kos/jobs/rejected`: the rejected job files, with the reason for each rejection.
 pub const JOBS_REJECTED: Ino = Ino(10);
 
@@ -38,6 +42,17 @@ pub const KERNELS: Ino = Ino(15);
 /// The directory `/kos/home`, which provides home directories for jobs. Jobs cannot write to the user's real
 /// home directory. Each user who has run a job gets a subdirectory here, named by uid.
 pub const HOMES: Ino = Ino(16);
+
+/// The top-level directories other than `mem` that hold users' files, by their names below the mount point.
+pub const JOB_TREES: [(&str, Ino); 3] = [("home", HOMES), ("jobs", JOBS), ("kernels", KERNELS)];
+
+/// Returns the names under which the root of a snapshot may show one of [`JOB_TREES`]. The tree has the first name that
+/// no entry of `mem` has, or else the last.
+pub fn names_in_snapshot(tree: &str) -> impl Iterator<Item = String> {
+    const ALTERNATIVES: u32 = 9;
+    std::iter::once(format!(".kos-{tree}"))
+        .chain((1..=ALTERNATIVES).map(move |nth| format!(".kos-{tree}.{nth}")))
+}
 
 /// Whether a job can start in a directory, which is given relative to the filesystem's root. It must be in `mem/` or
 /// `home/`, or below a job's directory. Any file written to `jobs/` itself would be submitted, and the remaining
@@ -304,7 +319,7 @@ pub enum JobOp {
         /// The name of the submitted job file.
         file_name: Vec<u8>,
         submitter: Submitter,
-        /// The permission bits of the job file. Users who may read the file may inspect the job. See also
+        /// The permission bits of the job file. Users who may read the file may see the job's status. See also
         /// [`JobOp::mode_with_umask`].
         mode: u32,
         /// The job specification, as written to the job file.
@@ -372,7 +387,7 @@ pub enum JobOp {
 
 impl JobOp {
     /// Returns the mode that a job inherits from its job file. A job belongs to its submitter's primary group, so that
-    /// group may read the job only if it could read the file. `is_for_own_group` says that the file belongs to that
+    /// group may see the job's status only if it could read the file. `is_for_own_group` says that the file belongs to that
     /// group and has no ACL.
     #[must_use]
     pub const fn mode_from_file(mode: u32, is_for_own_group: bool) -> u32 {

@@ -16,7 +16,9 @@ pub fn has_work<T: MetadataRead>(tables: &T, table: &[u8]) -> Result<bool> {
 
 pub(crate) fn work_off<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     txn.ignores_quotas = true;
-    if has_work(&txn.tables, keys::BACKLOG_JOBS)? {
+    if job::has_unchecked_jobs(&txn.tables)? {
+        job::close_unchecked_jobs(txn)
+    } else if has_work(&txn.tables, keys::BACKLOG_JOBS)? {
         job::resolve_backlog(txn)
     } else if has_work(&txn.tables, keys::BACKLOG_TRUNCATIONS)? {
         truncation::work_off(txn)

@@ -76,6 +76,7 @@ pub(crate) fn take<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result
     txn.state.snapshot = Some(txn.seq());
     let record = SnapshotRecord { seq: txn.seq(), taken: txn.now, name: name.to_vec() };
     txn.tables.put(keys::snapshot(view), record.encode());
+    crate::job::snapshots::mark(txn, view);
     Ok(Snapshot { name: record.name, view, taken: record.taken })
 }
 

@@ -395,6 +395,15 @@ pub fn job_port(id: JobId) -> Vec<u8> {
     [PORTS, &id.0.to_be_bytes()].concat()
 }
 
+/// The key of the job ID up to which no job is left open by release 0.4.0.
+pub const CHECKED_JOBS: &[u8] = b"Y7";
+
+/// `Y8|view`: the sequence number of the last snapshot with this ID that shows the trees beside `mem`.
+#[must_use]
+pub fn snapshot_with_trees(view: u64) -> Vec<u8> {
+    [&b"Y8"[..], &view.to_be_bytes()].concat()
+}
+
 /// The key of the schedule and retention rules for automatic snapshots.
 pub const SNAPSHOT_RULES: &[u8] = b"Yv";
 

@@ -158,6 +158,7 @@ impl DeviceMonitor {
             has_rdma: !self.settings.is_rdma_off
                 && self.latest.ports.iter().any(|port| port.state == "active"),
             is_memlock_limited: self.is_memlock_limited,
+            missing_mount: super::mount_probe::missing_fstab_mount(),
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Checks that the mount through which jobs access their files is responding.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_fuse::probe::{MountProbe, ProbeOutcome};
 use kos_fuse::progress::{Progress, ProgressWatch};
+use kos_types::mounts::{self, fstab};
 use kos_types::{Error, Kind, Result};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
@@ -171,6 +172,30 @@ impl MountMonitor {
         }
         let what = format!("{} is not responding; start kosfs with `kos up`", self.dir.display());
         Err(Error::new(Kind::Io, what))
+    }
+}
+
+/// Describes a kosfs mount of `/etc/fstab`, such as `/home`, that is not mounted. A job would write to the local directory
+/// below the mount point.
+pub(super) fn missing_fstab_mount() -> Option<String> {
+    let find = || -> io::Result<Option<PathBuf>> {
+        for entry in fstab::read()?.into_iter().filter(|entry| entry.is_kosfs_at_boot) {
+            let table = mounts::table()?;
+            let is_mounted = |point: &Path| table.iter().any(|mount| mount.point == point);
+            // The table shows where a symbolic link leads.
+            if !is_mounted(&entry.point) && !entry.point.canonicalize().is_ok_and(|real| is_mounted(&real)) {
+                return Ok(Some(entry.point));
+            }
+        }
+        Ok(None)
+    };
+    match find() {
+        Ok(point) => {
+            point.map(|point| format!("{} is in {} but is not mounted", point.display(), fstab::PATH))
+        }
+        // An agent that does not run as root may not be allowed to read the file.
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => None,
+        Err(e) => Some(format!("{} cannot be compared with the mounts: {e}", fstab::PATH)),
     }
 }
 

@@ -13,15 +13,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_rpc::cluster_files::NO_JOBS;
-use kos_types::mounts::{self, fstab};
 use kos_types::{Error, Result, ignore_not_found};
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
 
 use super::AgentEvent;
 use super::mount_probe::MountMonitor;
-
-const FSTAB_MOUNTS_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The minimum time between two starts of the agent, which prevents a fast restart loop.
 const RESTART_INTERVAL_MIN: Duration = Duration::from_secs(3);
@@ -80,50 +77,13 @@ pub(super) fn await_mount(state: &Path, mount: &mut MountMonitor, events: &Recei
     let mut is_reported = false;
     loop {
         match mount.probe(PROBE_INTERVAL) {
-            Ok(()) if mount.has_responded() => return await_fstab_mounts(events),
+            Ok(()) if mount.has_responded() => return false,
             Err(why) if !is_reported => {
                 kos_types::log!("fabricd: {why}");
                 report_unavailable(state, &why);
                 is_reported = true;
             }
             _ => {}
-        }
-        if matches!(events.recv_timeout(PROBE_INTERVAL), Ok(AgentEvent::Signal)) {
-            return true;
-        }
-    }
-}
-
-/// Waits for the kosfs mounts in `/etc/fstab`, such as `/home`, which can be mounted only after the node has started. A job
-/// that started earlier would write to the local directory below the mount point. Returns true after a signal.
-fn await_fstab_mounts(events: &Receiver<AgentEvent>) -> bool {
-    let missing = || -> std::io::Result<Option<PathBuf>> {
-        let table = mounts::table()?;
-        let is_mounted = |point: &Path| table.iter().any(|mount| mount.point == point);
-        let points =
-            fstab::read()?.into_iter().filter(|entry| entry.is_kosfs_at_boot).map(|entry| entry.point);
-        // The table shows where a symbolic link leads.
-        Ok(points
-            .filter(|point| !is_mounted(point))
-            .find(|point| !point.canonicalize().is_ok_and(|real| is_mounted(&real))))
-    };
-    let deadline = Instant::now() + FSTAB_MOUNTS_TIMEOUT;
-    loop {
-        match missing() {
-            Ok(None) => return false,
-            Ok(Some(_)) if Instant::now() < deadline => {}
-            Ok(Some(point)) => {
-                let point = point.display();
-                kos_types::log!(
-                    "fabricd: agent: {point} is in {} but is not mounted; jobs run without it",
-                    fstab::PATH
-                );
-                return false;
-            }
-            Err(e) => {
-                kos_types::log!("fabricd: agent: cannot compare {} with the mounts: {e}", fstab::PATH);
-                return false;
-            }
         }
         if matches!(events.recv_timeout(PROBE_INTERVAL), Ok(AgentEvent::Signal)) {
             return true;

@@ -170,8 +170,9 @@ impl ActiveJobs {
         let mut spec = read.unwrap_or_default();
         spec.umask = spec.umask.or(kos_core::job::umask(tables, &job)?);
         spec.image = find_image(tables, &spec, &job.submitter)?;
-        if spec.image.is_none() && spec.command.as_ref().is_some_and(Vec::is_empty) {
-            let why = missing_image_hint(tables, &spec, &job.submitter)?.unwrap_or_default();
+        if spec.image.is_none()
+            && let Some(why) = missing_image_hint(tables, &spec, &job.submitter)?
+        {
             refused = Some(Error::new(Kind::NotFound, why));
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
@@ -288,6 +289,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     labels.extend(spec.per_node.map(|_| PER_NODE.to_owned()));
     labels.extend(spec.gpu_share_milli.map(|_| GPU_SHARING.to_owned()));
     let gpu_type = spec.slurm.as_ref().and_then(|slurm| slurm.gpu_type.as_ref()).filter(|_| spec.gpus > 0);
+    labels.extend(gpu_type.into_iter().flat_map(|model| super::hardware::model_labels(model)));
     if spec.kubernetes.as_ref().is_some_and(|options| !options.empty_dirs.is_empty()) {
         labels.push(EMPTY_DIRS.to_owned());
     }
@@ -322,7 +324,6 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
         preempt: spec.preempt,
         constraints: PlacementConstraints {
             labels,
-            label_if_known: gpu_type.map(|model| normalize_label(&format!("gpu={model}"))),
             avoid: avoid.iter().map(|label| label[1..].to_owned()).collect(),
             together,
             apart: spec.apart.clone(),

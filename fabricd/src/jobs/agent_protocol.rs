@@ -171,7 +171,7 @@ pub struct WorkerResources {
     pub net_mbit: u32,
 }
 
-/// The current state of a worker's GPUs and RDMA ports.
+/// The current state of a worker's GPUs, RDMA ports and additional mounts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceStatus {
     /// The GPUs that must get no new tasks.
@@ -182,6 +182,9 @@ pub struct DeviceStatus {
     pub has_rdma: bool,
     /// True if the agent is not permitted to lift the limit on locked memory.
     pub is_memlock_limited: bool,
+    /// Why the worker must get no new tasks, if a kosfs mount that they may use is missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_mount: Option<String>,
 }
 
 /// A GPU that is faulty or drained.

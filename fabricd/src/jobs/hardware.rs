@@ -22,12 +22,17 @@ pub(super) fn normalize_label(label: &str) -> String {
     if lower.trim_start_matches('!').starts_with("gpu=") { lower } else { label }
 }
 
+/// Returns a `gpu=` label for each word of a GPU's model name, or of a Slurm GPU type such as `a100_80gb`.
+pub(super) fn model_labels(model: &str) -> impl Iterator<Item = String> {
+    let words = model.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    words.map(|word| format!("gpu={}", word.to_lowercase()))
+}
+
 /// Returns the scheduler labels for a worker's devices. Each word in a GPU's model name becomes a `gpu=`
 /// label, but only if all of the worker's GPUs have that word, because a task may be given any of them.
 pub(super) fn labels(gpus: &[Gpu], devices: &DeviceStatus) -> impl Iterator<Item = String> {
     let of_gpu = |gpu: &Gpu| -> BTreeSet<String> {
-        let words = gpu.model.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
-        words.chain([gpu.vendor.name()]).map(|word| format!("gpu={}", word.to_lowercase())).collect()
+        model_labels(&gpu.model).chain(model_labels(gpu.vendor.name())).collect()
     };
     let common = gpus.iter().map(of_gpu).reduce(|common, own| &common & &own).unwrap_or_default();
     let network =
@@ -64,11 +69,6 @@ pub(super) fn warnings(
     if has_ranks && shares_node && request.need.gpu_milli > 0 {
         text += "\nsome ranks on one machine have separate sandboxes, so they cannot use NVLink or shared memory; \
                  set per_node to the number of ranks for each machine";
-    }
-    if let Some(label) = &request.constraints.label_if_known
-        && names(label, false).is_some()
-    {
-        text += &format!("\nno node had the label {label}, so the job got another type of GPU");
     }
     text
 }

@@ -205,13 +205,14 @@ impl fmt::Debug for Workers {
 }
 
 impl WorkerTable {
-    /// Whether the worker gets no new tasks, because it or its machine is drained, in maintenance, about to stop
-    /// or flapping.
+    /// Whether the worker gets no new tasks, because it or its machine is drained, in maintenance, about to stop,
+    /// flapping or missing a mount.
     fn is_draining(&self, worker: &Worker) -> bool {
         let node = worker.info.labels.get("node");
         self.drained.contains(&worker.info.name)
             || node.is_some_and(|node| self.drained.contains(node))
             || worker.time_until_stop().is_some()
+            || worker.devices.missing_mount.is_some()
             || self.maintenance.contains(&worker.machine())
             || !self.links.backoff_left(&worker.info.name, clock::monotonic()).is_zero()
     }
@@ -365,6 +366,15 @@ impl Workers {
             );
         }
         remarks
+    }
+
+    /// Returns a status line for each worker that gets no tasks because one of its machine's mounts is missing.
+    #[must_use]
+    pub fn mount_remarks(&self) -> Vec<String> {
+        let remark = |(name, worker): (&String, &Worker)| {
+            Some(format!("{name} starts no jobs, because {}", worker.devices.missing_mount.as_ref()?))
+        };
+        self.table().connected.iter().filter_map(remark).collect()
     }
 
     /// Stores a worker's report of its jobs' resource usage.

@@ -138,8 +138,8 @@ impl Fabric for MetadataServer {
 impl fabric::Files for MetadataServer {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
         fault::overflow_stack_for(fault::CRASH_IN_LOOKUP, name);
-        let (tables, dir) = self.resolve_view(parent)?;
-        let attr = read::lookup(&tables, dir, name)?;
+        let (tables, _) = self.resolve_view(parent)?;
+        let attr = job::snapshots::lookup(&tables, parent, name)?;
         Ok(Attr { ino: attr.ino.in_view(parent.view()), ..attr })
     }
 
@@ -158,13 +158,13 @@ impl fabric::Files for MetadataServer {
     }
 
     fn parent(&self, dir: Ino) -> Result<Ino> {
-        let (tables, number) = self.resolve_view(dir)?;
-        Ok(read::parent(&tables, number)?.in_view(dir.view()))
+        let (tables, _) = self.resolve_view(dir)?;
+        Ok(job::snapshots::parent(&tables, dir)?.in_view(dir.view()))
     }
 
     fn list(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
-        let (tables, number) = self.resolve_view(dir)?;
-        let mut entries = read::list(&tables, number, after, max)?;
+        let (tables, _) = self.resolve_view(dir)?;
+        let mut entries = job::snapshots::list(&tables, dir, after, max)?;
         for entry in &mut entries {
             entry.attr.ino = entry.attr.ino.in_view(dir.view());
         }
@@ -190,6 +190,9 @@ impl fabric::Files for MetadataServer {
                 _ => !kos_core::MetadataRead::scan_prefix(db, kos_core::keys::STANDBY_DIRS, 1)?.is_empty(),
             };
             return is_set.then(|| b"1".to_vec()).ok_or_else(|| Error::new(Kind::NoAttr, "xattr"));
+        }
+        if let Some(value) = self.job_xattr(ino, name)? {
+            return Ok(value.into_bytes());
         }
         if name == COPIES && ino.view() == 0 {
             return self.cache_xattr(ino);

@@ -4,8 +4,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use kos_core::job::{self, NOT_YET_SCHEDULED, sched};
-use kos_types::{Job, JobId, JobOp, JobState, Op, Result, accounts};
+use kos_core::job::{self, NOT_YET_SCHEDULED, sched, spec};
+use kos_types::crash_guard::{self, Suspect};
+use kos_types::{
+    Ino, JOB_SPEC_MODE_XATTR, JOB_SUMMARY_XATTR, Job, JobId, JobOp, JobState, Op, Result, accounts,
+};
 
 use super::MetadataServer;
 use crate::jobs::workers::{WorkerStatus, Workers};
@@ -42,6 +45,21 @@ impl MetadataServer {
     /// `Io` if its thread cannot be started.
     pub fn run_jobs(&self, options: RunnerOptions) -> Result<Runner> {
         Runner::start(Arc::clone(&self.state), options)
+    }
+
+    /// Returns a computed attribute of a job's directory, or `None` for other attributes and inodes.
+    pub(super) fn job_xattr(&self, dir: Ino, name: &[u8]) -> Result<Option<String>> {
+        let (db, is_summary) = (&*self.state.db, name == JOB_SUMMARY_XATTR.as_bytes());
+        if !is_summary && name != JOB_SPEC_MODE_XATTR.as_bytes() {
+            return Ok(None);
+        }
+        let Some(id) = job::of_dir(db, dir)? else { return Ok(None) };
+        let (_guard, text) = (crash_guard::enter(Suspect::job(id)), job::text(db, id)?);
+        Ok(Some(if is_summary {
+            spec::summary(&spec::parse(&text)?)
+        } else {
+            format!("{:o}", job::spec_mode(&text))
+        }))
     }
 
     /// Replaces the scheduling policy.

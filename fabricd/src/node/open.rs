@@ -210,6 +210,9 @@ impl MetadataServer {
         let has_mounts =
             elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
+        while kos_core::job::has_unchecked_jobs(&*state.db)? {
+            state.propose(Op::WorkOffBacklog)?;
+        }
         state.update_memory_shares();
         if let Some(index) = unassessed {
             state.stripes.record_assessment(|| state.stripes.assess_all(&index).map(|()| true))?;

@@ -138,11 +138,8 @@ fn copy(
         Error::new(Kind::NotFound, what)
     })?;
     let shards = ScannedShards::scan(found.segments, log);
-    let (view, trees) = match options.snapshot {
-        None => {
-            let trees = TREES.into_iter().filter(|(_, ino)| read::inode(&tables, *ino).is_ok());
-            (SnapshotView::live(&tables), trees.collect())
-        }
+    let view = match options.snapshot {
+        None => SnapshotView::live(&tables),
         Some(name) => {
             let all = snapshots(&tables)?;
             let taken = all.iter().find(|taken| taken.name == name.as_bytes()).ok_or_else(|| {
@@ -152,7 +149,7 @@ fn copy(
                     format!("there is no snapshot {name:?}; available snapshots: {}", names.join(", ")),
                 )
             })?;
-            (SnapshotView::for_inode(&tables, ROOT.in_view(taken.view))?, vec![("mem", ROOT)])
+            SnapshotView::for_inode(&tables, ROOT.in_view(taken.view))?
         }
     };
     let source = destination::identify(&tables, options.snapshot);
@@ -164,6 +161,7 @@ fn copy(
         ));
     }
     let mut copier = RescueCopier::new(&tables, &shards, to, log)?;
-    trees.into_iter().try_for_each(|(name, ino)| copier.copy_tree(&view, ino, name))?;
+    let mut trees = TREES.into_iter().filter(|(_, ino)| read::inode(&view, *ino).is_ok());
+    trees.try_for_each(|(name, ino)| copier.copy_tree(&view, ino, name))?;
     copier.finish()
 }

@@ -372,7 +372,7 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
 
     fn readdir(&self, req: &Request, node: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         caller::set(req.pid());
-        self.0.readdir(ino(node), offset, reply);
+        self.0.readdir(ino(node), offset, context(req), reply);
     }
 
     fn readdirplus(
@@ -384,7 +384,7 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         reply: ReplyDirectoryPlus,
     ) {
         caller::set(req.pid());
-        self.0.readdir(ino(node), offset, reply);
+        self.0.readdir(ino(node), offset, context(req), reply);
     }
 
     fn statfs(&self, req: &Request, node: INodeNo, reply: ReplyStatfs) {

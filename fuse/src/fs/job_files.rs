@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use kos_types::GpuUsage;
 use kos_types::{
     Attr, Cred, Dirent, Error, Fabric, FileKind, Ino, JOBS_BY_NAME, Job, JobId, JobOp, JobTask, Kind, Op,
     Result, SetAttr, displaced_link_name, limits,
 };
+use kos_types::{GpuUsage, JOB_SPEC_MODE_XATTR};
 
 use super::Caller;
 use super::attributes::is_truncation;
-use super::{Fs, InodeDomain, Name};
+use super::{Fs, InodeDomain, Name, is_privileged};
 use crate::jobs::{COOKIE_BASE, JobFile, is_output, not_permitted, status};
 use crate::waiting::{Deliver, Requester, exit_status};
 
@@ -34,8 +34,8 @@ impl<F: Fabric> Fs<F> {
         Ok(self.fabric.job_of(parent)?.map(|id| (id, file)))
     }
 
-    /// Looks up a name in `jobs/by-name`. If several users have a job of that name, the caller's own job is
-    /// preferred. Returns `None` for other directories.
+    /// Looks up the caller's own job in `jobs/by-name`. Root, who may read every job, gets another user's job if it has
+    /// none of that name. Returns `None` for other directories.
     /// It is safe to give each caller a different result, because the kernel never caches these names.
     pub(crate) fn job_link(&self, (parent, name): Name<'_>, caller: Caller) -> Option<Result<Attr>> {
         if parent != JOBS_BY_NAME || matches!(name, b"." | b"..") {
@@ -46,7 +46,11 @@ impl<F: Fabric> Fs<F> {
             return Some(newest);
         }
         let own = displaced_link_name(uid, name).map(|hidden| self.fabric.lookup(parent, &hidden));
-        Some(own.filter(|own| !own.as_ref().is_err_and(|e| e.kind() == Kind::NotFound)).unwrap_or(newest))
+        let own = own.filter(|own| !own.as_ref().is_err_and(|e| e.kind() == Kind::NotFound));
+        Some(own.unwrap_or_else(|| match newest {
+            Ok(_) if !is_privileged(uid) => Err(Error::new(Kind::NotFound, "you have no job of this name")),
+            newest => newest,
+        }))
     }
 
     pub(crate) fn job_file_attr(&self, id: JobId, file: JobFile) -> Result<Attr> {
@@ -63,10 +67,20 @@ impl<F: Fabric> Fs<F> {
     fn attr_of(&self, job: &Job, file: JobFile) -> Result<Attr> {
         let size = self.job_file_text(job, file)?.len() as u64;
         let time = job.ended.or(job.started).unwrap_or(job.submitted);
-        let (_, _, mode) = JobFile::ALL[file as usize];
+        let mode = if file == JobFile::Spec { self.spec_mode(job)? } else { JobFile::ALL[file as usize].2 };
         let owner = Cred { uid: job.submitter.uid, gid: job.submitter.gid };
         let made = Attr::new(file.ino(job.id), FileKind::File, mode, owner, time);
         Ok(Attr { size, btime: job.submitted, ..made })
+    }
+
+    /// Returns the mode of a job's `spec`. The file is private if the leader is too old to tell.
+    fn spec_mode(&self, job: &Job) -> Result<u32> {
+        let mode = match self.fabric.xattr(job.dir, JOB_SPEC_MODE_XATTR.as_bytes()) {
+            Err(e) if matches!(e.kind(), Kind::NoAttr | Kind::NotFound | Kind::Stale) => Vec::new(),
+            value => value?,
+        };
+        let mode = str::from_utf8(&mode).ok().and_then(|mode| u32::from_str_radix(mode, 8).ok());
+        Ok(mode.unwrap_or(JobFile::ALL[JobFile::Spec as usize].2))
     }
 
     fn job_file_text(&self, job: &Job, file: JobFile) -> Result<Vec<u8>> {

@@ -1,5 +1,6 @@
 //! Maintains `jobs/rejected/`. A rejected job file is stored there as `NAME`, and the reason for the
-//! rejection as `NAME.error`. Only the latest rejection of each name is kept.
+//! rejection as `NAME.error`. Only the latest rejection of each name is kept. Both files are private,
+//! because the reason may quote the job file.
 
 use kos_types::{Cred, Fabric, FileKind, Ino, JOBS, JOBS_REJECTED, Kind, Op, Result, Submitter, limits};
 
@@ -16,13 +17,11 @@ fn error_name(name: &[u8]) -> Vec<u8> {
 impl<F: Fabric> Fs<F> {
     /// Writes the reason for a rejection to `rejected/NAME.error`. If that fails, the error is logged and the
     /// file is still rejected.
-    pub(super) fn record_rejection(&self, name: &[u8], submitter: &Submitter, mode: u32, why: &str) {
+    pub(super) fn record_rejection(&self, name: &[u8], submitter: &Submitter, why: &str) {
         let written =
             self.remove_rejected(&error_name(name)).and_then(|()| self.prune_rejected()).and_then(|()| {
                 let cred = Cred { uid: submitter.uid, gid: submitter.gid };
-                // Give the `.error` file the same read permissions for group and others as the job file. The
-                // error message may quote the job file's contents.
-                let made = self.create_rejected(&error_name(name), 0o600 | (mode & 0o044), cred)?;
+                let made = self.create_rejected(&error_name(name), 0o600, cred)?;
                 self.files.write(made, Some(0), format!("{why}\n").as_bytes()).map(drop)
             });
         if let Err(e) = written {
@@ -59,7 +58,7 @@ impl<F: Fabric> Fs<F> {
         self.remove_rejected(name)?;
         self.prune_rejected()?;
         let size = self.attr(ino)?.size;
-        let copy = self.create_rejected(name, attr.mode, Cred { uid: attr.uid, gid: attr.gid })?;
+        let copy = self.create_rejected(name, attr.mode & 0o700, Cred { uid: attr.uid, gid: attr.gid })?;
         if size > 0 {
             self.files.clone_range((ino, 0), (copy, 0), size)?;
         }
@@ -123,7 +122,6 @@ impl<F: Fabric> Fs<F> {
                     self.record_rejection(
                         &entry.name,
                         &owner,
-                        entry.attr.mode,
                         "the node stopped before the job file was closed; submit it again",
                     );
                     self.move_to_rejected(&entry.name, entry.attr.ino)?;

@@ -112,6 +112,19 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
+    /// Refuses to open a job file for reading while another user submits it. The file's mode cannot protect it, because
+    /// copy tools set the mode of their source.
+    pub(crate) fn check_job_reader(&self, ino: Ino, caller: Caller) -> Result<()> {
+        match self.submissions.submitter_of(ino) {
+            Some(owner) if owner != caller.uid() && !super::is_privileged(caller.uid()) => {
+                // A file that was moved out of `jobs/` is an ordinary file again.
+                let is_submitted = self.fabric.parent(ino).is_ok_and(|dir| dir == JOBS || dir == ino);
+                if is_submitted { Err(not_permitted("another user is submitting this job")) } else { Ok(()) }
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// If the job file was just closed, waits until its submission is complete. The submission completes when
     /// the kernel's RELEASE request arrives, shortly after close(2).
     pub(super) fn await_submission(&self, ino: Ino) {
@@ -365,7 +378,7 @@ impl<F: Fabric> Fs<F> {
                 Ok(job.id)
             }
             Err(e) => {
-                self.record_rejection(name, submitter, mode, e.step());
+                self.record_rejection(name, submitter, e.step());
                 Err(e)
             }
         }

@@ -31,7 +31,7 @@ pub(crate) enum JobFile {
 
 impl JobFile {
     pub(crate) const ALL: [(Self, &'static str, u32); 8] = [
-        (Self::Spec, "spec", 0o555),
+        (Self::Spec, "spec", 0o500),
         (Self::Status, "status", 0o444),
         (Self::Ctl, "ctl", 0o600),
         (Self::Wait, "wait", 0o444),

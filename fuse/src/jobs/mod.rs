@@ -25,4 +25,5 @@ pub use self::status::{jobs_table, search_table};
 pub(crate) use self::submissions::{PendingSubmission, PendingSubmissions, SubmitVerdict};
 pub(crate) use self::tree::{
     check_create, check_file, check_name, is_shared_job_dir, is_temporary_name, names_ttl, not_permitted,
+    own_link_name,
 };

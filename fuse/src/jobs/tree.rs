@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kos_types::{
-    Attr, Error, FileKind, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Kind, Result, Submitter,
-    limits,
+    Attr, Dirent, Error, FileKind, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Kind, Result,
+    Submitter, displaced_link_name, limits,
 };
 
 /// Maximum length of a job file's name, so that `rejected/NAME.error` is still a valid name.
@@ -23,6 +23,12 @@ pub(crate) fn names_ttl(dir: Ino, ttl: Duration) -> Duration {
 /// Whether `dir` is `jobs/` or one of its subdirectories that all users share.
 pub(crate) fn is_shared_job_dir(dir: Ino) -> bool {
     matches!(dir, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|&(_, view)| view == dir)
+}
+
+/// Returns the name under which a user finds an entry of `jobs/by-name`, or `None` if the entry is another user's.
+pub(crate) fn own_link_name(uid: u32, link: &Dirent) -> Option<&[u8]> {
+    let hidden = displaced_link_name(uid, b"").unwrap_or_default();
+    (link.attr.uid == uid).then(|| link.name.strip_prefix(&hidden[..]).unwrap_or(&link.name))
 }
 
 /// Whether the name looks like a temporary file of an editor or copy tool. Such files are not submitted as

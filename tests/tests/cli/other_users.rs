@@ -48,8 +48,43 @@ fn job_of_a_teams_file_is_closed_to_the_primary_group() {
     let script = r#"install -d -g 200 -m 2775 team
         ann 'umask 027; for name in one two; do printf "\x23!/bin/sh\necho secret\n" > team/$name; done; cp team/one own'
         ann 'kos submit --wait team/one own; mv team/two ../jobs/; cat ../jobs/by-name/two/wait' > /dev/null
-        bob 'cd ../jobs/by-name; grep -ls secret {one,two,own}/stdout || :'"#;
-    assert_eq!(with_users(&env, script, 0), "own/stdout\n");
+        bob 'grep -hs ^name ../jobs/[0-9]*/status || :'"#;
+    assert_eq!(with_users(&env, script, 0), "name = \"own\"\n");
+}
+
+#[test]
+fn job_shows_others_only_its_row_unless_it_has_readers() {
+    let env = shared_node();
+    let script = r#"umask 022; export OUTSIDE
+        ann 'printf "\x23!/bin/sh\necho secret | tee file \$KOS_RESULT/file /dev/stderr\n" > plain'
+        ann 'sed "1a #KOS --readers=group" plain > group; sed "1a #KOS --env=A=b" group > variable'
+        ann 'kos submit --wait plain group variable; echo "secret = 1" > bad; ! kos submit bad' &> /dev/null
+        ann 'PATH=$PWD/../bin:$PATH; sbatch -H -c 2 -t 5 -p short -a 3,7 --export=A=secret --wrap true' > /dev/null
+        mkfifo -m 666 $OUTSIDE/go; ann '{ cat plain; read < $OUTSIDE/go; } > ../jobs/open' &
+        until [ -s ../jobs/open ]; do sleep 0.1; done
+        bob 'cd ../jobs; grep -rls --exclude=wait secret . | sort | xargs; ../bin/squeue -h -r -j 4 -o "%i %C %l %P"' || :
+        echo > $OUTSIDE/go; wait"#;
+    let shared = ["2/result/file", "2/spec", "2/stderr", "2/stdout", "2/work/file"];
+    let without_spec = ["3/result/file", "3/stderr", "3/stdout", "3/work/file"];
+    let readable: Vec<_> = shared.iter().chain(&without_spec).map(|path| format!("./{path}")).collect();
+    let rows = "4_3 2 00:05:00 short\n4_7 2 00:05:00 short\n";
+    assert_eq!(with_users(&env, script, 0), format!("{}\n{rows}", readable.join(" ")));
+}
+
+#[test]
+fn snapshots_and_streams_hold_the_home_and_work_of_a_job() {
+    let env = shared_node();
+    let script = r#"kos snap create before
+        ann 'kos submit --wait -- sh -c "echo 1 > \$HOME/saved; echo 2 > model"' > /dev/null
+        scontrol update JobId=$(sbatch --parsable -H --wrap true) TimeLimit=5
+        kos snap create after
+        kos snap send before | kos snap receive copy; kos snap send after --since before | kos snap receive copy
+        rm ../home/4321/saved ../jobs/1/work/model
+        ann 'kos restore ../home/4321/saved; kos restore ../jobs/1/work/model'; kos restore . --from after
+        bob '! cat ../snap/after/.kos-jobs/1/work/model'
+        cat {../,copy/.kos-}{home/4321/saved,jobs/1/work/model} > $OUTSIDE/found; ls -A >> $OUTSIDE/found"#;
+    with_users(&env, script, 0);
+    assert_eq!(sh(&env, "xargs < $OUTSIDE/found", 0), "1 2 1 2 copy\n");
 }
 
 #[test]

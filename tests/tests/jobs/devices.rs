@@ -268,3 +268,48 @@ wait
 "#);
     assert_eq!(lines, [" 1 2 3 4", "model OpenCL CPU", "OpenCL CPU"]);
 }
+
+#[test]
+fn gpu_type_of_a_slurm_job_is_never_replaced() {
+    let lines = run(r#"
+submit() { printf '#!/bin/sh\n#SBATCH --gres=gpu:%s:1\necho runs\n' $1 >job; echo kos/jobs/$("$KOS" submit job); }
+other=$(submit k80)
+finish $(submit NVIDIA)
+await "grep -q gpu=k80 $other/why"
+grep ^state $other/status
+"#);
+    assert_eq!(lines, ["runs", "state = \"ready\""]);
+}
+
+#[test]
+fn other_gpus_are_hidden_without_landlock() {
+    let lines = run(r#"
+device nvidia1 dri/renderD128
+# A device that stands in for a GPU reads as zeros, unlike the empty file that covers it.
+for name in nvidia0 nvidia1 dri/renderD128; do rm /dev/$name; mknod -m 666 /dev/$name c 1 5; done
+"$KOS" down --state state >&2
+python3 "$EXAMPLE/../../tests/platforms/imitate.py" landlock-0 "$KOS" up --state state >&2
+COUNT='echo $(for file in /dev/nvidia[01] /dev/dri/*; do head -c 1 $file; done | wc -c) ${CUDA_VISIBLE_DEVICES:+gpu}'
+for sandbox in full light; do
+    for gpus in 0 1 2 1; do output "$COUNT" --sandbox=$sandbox --gpus=$gpus; done | xargs
+done
+"#);
+    assert_eq!(lines, ["0 1 gpu 2 gpu 1 gpu"; 2]);
+}
+
+#[test]
+fn jobs_wait_while_a_kosfs_mount_of_fstab_is_missing() {
+    let lines = run(r#"
+cp -a /etc /mnt/etc; mount --bind /mnt/etc /etc; mkdir /mnt/home
+echo "$PWD/state/kos.sock:/mem /mnt/home kosfs nofail 0 0" >/etc/fstab
+restart
+job=$(start 'echo runs')
+await "'$KOS' status --state state | grep 'starts no jobs, because /mnt/home is in /etc/fstab but is not mounted'"
+sleep 1
+grep ^state $job/status
+mount --bind kos/mem /mnt/home
+finish $job
+umount /mnt/home
+"#);
+    assert_eq!(lines, ["state = \"ready\"", "runs"]);
+}

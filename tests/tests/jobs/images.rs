@@ -17,6 +17,17 @@ JSON
 echo '[{"Config": "config.json", "RepoTags": ["acme/app:1"], "Layers": ["blobs/layer"]}]' > saved/manifest.json
 mkdir saved/blobs; mv saved/layer.tar.gz saved/blobs/layer; tar -C saved -cf app.tar ."#;
 
+/// Stores an image with a few of the machine's programs under each of these names.
+pub(crate) fn store_image(daemon: &Daemon, names: &[&str]) {
+    let programs = ["cat", "date", "echo", "head", "sleep", "tail", "wc"].map(|name| format!("/bin/{name}"));
+    let build =
+        IMAGE.split("echo inside").next().expect("a script").replace("/bin/cat /bin/ls", &programs.join(" "));
+    let script =
+        format!("{build} mkdir images; for name in {}; do cp -r root images/$name; done", names.join(" "));
+    let stored = sh(&script, &daemon.mem());
+    assert!(stored.status.success(), "{stored:?}");
+}
+
 #[test]
 fn an_image_is_the_root_of_a_jobs_files() {
     let mut daemon = Daemon::start();
@@ -123,8 +134,7 @@ spec:
     spec:
       volumes: [{name: a, emptyDir: {sizeLimit: 100Mi}}]
       containers:
-      - image: absent
-        volumeMounts: [{name: a, mountPath: /kosfs-test-volume}]
+      - volumeMounts: [{name: a, mountPath: /kosfs-test-volume}]
         command: [sh, -c, 'cd /kosfs-test-volume && echo written > f && cat f']";
     assert_eq!(crate::steps::batch(&JobsDir::of(&daemon), manifest), "written\n");
     assert!(!std::path::Path::new("/kosfs-test-volume").exists());

@@ -43,7 +43,7 @@ fn jobs_are_counted_and_filtered_by_state_and_wait_reason() {
     }
     let cores = thread::available_parallelism().expect("cores");
     for (name, options) in
-        [("wide", &*format!("--cpus={cores}")), ("huge", "--cpus=4000"), ("next", "--afterok=runs")]
+        [("wide", &*format!("--cpus={cores}")), ("huge", "--cpus=4000"), ("next", "--afterok=4")]
     {
         submit_script(&jobs, name, options, "true");
     }

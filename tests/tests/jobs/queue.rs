@@ -277,6 +277,7 @@ fn user_job_quotas_are_enforced() {
 fn yaml_json_kubernetes_and_slurm_specs_run() {
     let mut daemon = Daemon::start();
     let jobs = JobsDir::of(&daemon);
+    crate::images::store_image(&daemon, &["busybox"]);
     let kubernetes = "apiVersion: batch/v1\nkind: Job\nmetadata:\n  name: k\nspec:\n  completions: 2\n  template:\n    spec:\n\
                       \x20     restartPolicy: Never\n      containers:\n      - name: c\n        image: busybox\n\
                       \x20       command: [sh, -c, \"echo of kubernetes\"]\n";

@@ -273,20 +273,27 @@ fn cancel_by_name_prefers_unfinished_job() {
 }
 
 #[test]
-fn name_selects_the_callers_own_job_first() {
+fn name_selects_only_the_callers_own_job() {
     let mut daemon = Daemon::start();
     let jobs = JobsDir::of(&daemon);
     assert_eq!(run(&jobs, "prep", "echo own"), "0\n");
     assert!(sh_as(4321, "printf '#!/bin/sh\\nsleep 600\\n' > prep", &jobs.dir).status.success());
     let link = |uid| sh_as(uid, "readlink by-name/prep", &jobs.dir).stdout;
-    assert_eq!([0, 4321, 4322, 0].map(link).concat(), b"../1\n../2\n../2\n../1\n");
+    assert_eq!([0, 4321, 4322, 0].map(link).concat(), b"../1\n../2\n../1\n");
+    assert!(
+        sh_as(4321, "printf '#!/bin/sh\\n' > theirs; cat by-name/theirs/wait", &jobs.dir).status.success()
+    );
+    assert!(combined_output(&kos(&jobs, Path::new("/"), &[], &["wait", "theirs"])).contains("no such job"));
+    assert!(sh("rm -r 3", &jobs.dir).status.success());
     wait_for("the other user's job", || jobs.dir.join("running/2").exists());
     assert_eq!(kos(&jobs, Path::new("/"), &[], &["logs", "prep"]).stdout, b"own\n");
     assert!(kos(&jobs, Path::new("/"), &[], &["path", "prep"]).stdout.ends_with(b"/jobs/1\n"));
     let cancelled = combined_output(&kos(&jobs, Path::new("/"), &[], &["cancel", "prep"]));
     assert!(cancelled.contains("job 1 has already finished"), "{cancelled}");
     assert_eq!(run(&jobs, "prep", "true"), "0\n");
-    assert_eq!([0, 4321, 4322].map(link).concat(), b"../3\n../2\n../3\n");
+    assert_eq!([0, 4321, 4322].map(link).concat(), b"../4\n../2\n");
+    let listing = |uid| sh_as(uid, "ls -lA by-name 2>&1 | grep -o 'prep.*'", &jobs.dir).stdout;
+    assert_eq!([4321, 4322].map(listing).concat(), b"prep -> ../2\n");
     assert!(sh("echo kill > 2/ctl; cat 2/wait; rm -r 2", &jobs.dir).status.success());
     assert_eq!(sh("ls -A by-name", &jobs.dir).stdout, b"prep\n");
     daemon.stop();

@@ -28,6 +28,7 @@ fn requested_resources(spec: &Spec) -> [String; 4] {
 fn sample_specs_match_expected_results() {
     let mut daemon = Daemon::start();
     let jobs = JobsDir::of(&daemon);
+    crate::images::store_image(&daemon, &["busybox:latest", "busybox:1.36"]);
     let specs = repository().join("tests/specs");
     let table = fs::read_to_string(specs.join("expected.tsv")).expect("the table");
     let rows = table.lines().skip(1).map(|line| line.split('\t').collect::<Vec<_>>());

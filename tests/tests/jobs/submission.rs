@@ -322,9 +322,9 @@ fn job_runs_as_submitter_and_inherits_nothing() {
     // A user who may not read the job file may not inspect the job either.
     let secret = sh_as(4321, "umask 077; printf '#!/bin/sh\\n' > secret; cat by-name/secret/wait", &jobs.dir);
     assert!(secret.status.success(), "{secret:?}");
-    assert!(!sh_as(4322, "cat by-name/secret/status", &jobs.dir).status.success());
-    assert!(!sh_as(4322, "echo kill > by-name/who/ctl", &jobs.dir).status.success());
-    assert!(!sh_as(4322, "rm -rf by-name/who/", &jobs.dir).status.success());
+    assert!(!sh_as(4322, &format!("cat {}/status", jobs.status("secret", "id")), &jobs.dir).status.success());
+    assert!(!sh_as(4322, &format!("echo kill > {id}/ctl"), &jobs.dir).status.success());
+    assert!(!sh_as(4322, &format!("rm -rf {id}/"), &jobs.dir).status.success());
     assert!(sh("ls", &own).status.success());
     daemon.stop();
 }

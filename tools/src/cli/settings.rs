@@ -183,6 +183,7 @@ mod tests {
             ("tier-ram = \"5X\"", "1: tier-ram: 5X: expected bytes or a size"),
             ("session = \"tcp\"", "1: session: unknown session \"tcp\""),
             ("state = []", "1: state: invalid value; write it as state = [\"/data/a\""),
+            ("state = \"/a,/b\"", "not as a list with commas; write it as state = [\"/data/a\""),
             ("state = \"~/kosfs\"", "1: state: the path must be absolute"),
             ("accept-loss = true", "1: accept-loss applies to one start only"),
             ("help = true", "1: unknown key \"help\""),

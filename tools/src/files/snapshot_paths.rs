@@ -3,6 +3,7 @@
 
 use super::{Located, beneath, in_whole_mount};
 use crate::cli::{Failure, Outcome, shell_quote};
+use kos_types::{Ino, JOB_TREES, names_in_snapshot};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
@@ -16,9 +17,10 @@ pub(crate) const SNAPSHOTS: &str = "snap";
 pub(crate) struct VersionedPath {
     /// The absolute live path, with symbolic links in its parent directories resolved.
     pub(crate) path: PathBuf,
-    /// The path relative to the mount's `mem` directory, which holds the live files. Empty for that directory
-    /// itself.
+    /// The path relative to its top-level directory, such as the mount's `mem`. Empty for that directory itself.
     pub(crate) relative: PathBuf,
+    /// The name and the inode of the top-level directory, unless that is `mem`.
+    other_tree: Option<(&'static str, Ino)>,
     /// The directory that contains all snapshots.
     snapshots: PathBuf,
 }
@@ -34,15 +36,18 @@ impl VersionedPath {
         let failed = |error| Failure::io("find", path, &error);
         let absolute = resolve_parents(path).map_err(failed)?;
         let parts = in_whole_mount(&absolute).map_err(failed)?.and_then(|Located { path, mount }| {
-            let relative = path.strip_prefix(mount.join(TREE)).ok()?.to_owned();
-            Some((path, relative, mount.join(SNAPSHOTS)))
+            let other_tree = JOB_TREES.into_iter().find(|(name, _)| path.starts_with(mount.join(name)));
+            let top = mount.join(other_tree.map_or(TREE, |(name, _)| name));
+            let relative = path.strip_prefix(top).ok()?.to_owned();
+            Some((path, relative, other_tree, mount.join(SNAPSHOTS)))
         });
-        let Some((path, relative, snapshots)) = parts.filter(|(.., snapshots)| snapshots.is_dir()) else {
-            let what =
-                "has no snapshots: they cover only the mem directory of a full kosfs mount, such as /kos/mem";
+        let Some((path, relative, other_tree, snapshots)) =
+            parts.filter(|(.., snapshots)| snapshots.is_dir())
+        else {
+            let what = "has no snapshots: they cover only mem, home, jobs and kernels in a full kosfs mount, such as /kos/mem";
             return Err(Failure::new(format!("{} {what}", absolute.display())));
         };
-        Ok(Self { path, relative, snapshots })
+        Ok(Self { path, relative, other_tree, snapshots })
     }
 
     /// All snapshots, the newest first.
@@ -71,14 +76,31 @@ impl VersionedPath {
     /// Returns the metadata of the path's version in the snapshot `name`. The path counts as missing if a parent
     /// directory was a symbolic link at that time.
     pub(crate) fn find_in(&self, name: &OsStr) -> io::Result<fs::Metadata> {
-        let relative = Path::new(name).join(&self.relative);
+        let relative = self.top(name).ok_or(io::ErrorKind::NotFound)?.join(&self.relative);
         beneath::entry(&beneath::anchor(&self.snapshots)?, &relative)?.symlink_metadata()
     }
 
     /// Returns the corresponding path in the snapshot `name`. Check it with [`Self::find_in`] before using it.
     pub(crate) fn in_snapshot(&self, name: &OsString) -> PathBuf {
-        self.snapshots.join(name).join(&self.relative)
+        self.snapshots.join(self.top(name).unwrap_or_else(|| name.into())).join(&self.relative)
     }
+
+    /// Returns the top-level directory's path in the snapshot `name`, relative to the directory of all snapshots.
+    /// Returns `None` if the snapshot lacks that directory.
+    fn top(&self, name: &OsStr) -> Option<PathBuf> {
+        let Some((tree, ino)) = self.other_tree else { return Some(name.into()) };
+        // Any user can create a directory with such a name in `mem`, so only the inode number identifies the tree.
+        let is_tree = |top: &PathBuf| {
+            fs::symlink_metadata(self.snapshots.join(top))
+                .is_ok_and(|found| Ino(found.ino()).in_view(0) == ino)
+        };
+        names_in_snapshot(tree).map(|top| Path::new(name).join(top)).find(is_tree)
+    }
+}
+
+/// Whether an entry in the root of a snapshot stands for a top-level directory other than `mem`.
+pub(crate) fn is_other_tree(entry: &fs::Metadata) -> bool {
+    JOB_TREES.iter().any(|&(_, tree)| tree == Ino(entry.ino()).in_view(0))
 }
 
 /// Lists a snapshot directory, newest first.

@@ -4,6 +4,7 @@ use super::args::LISTED_MAX;
 use super::ps;
 use super::tree::{JobHandle, JobsDir};
 use crate::cli::{Failure, Outcome, print_error};
+use kos_view::status::StatusFields;
 use rustix::process::geteuid;
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,8 +19,8 @@ pub(crate) struct JobRef {
 
 /// Finds a job by its ID, by the name of its submitted file, or by its `name` key.
 ///
-/// A name selects the current user's newest matching job. If that user has none, it selects the newest match
-/// of any user. Callers should resolve a name only once, because a later job can reuse it.
+/// A name selects the current user's newest matching job, and never another user's job.
+/// Callers should resolve a name only once, because a later job can reuse it.
 pub(crate) fn find(tree: &JobsDir, word: &str) -> Outcome<JobHandle> {
     match find_task(tree, word)? {
         JobRef { job, task: None } => Ok(job),
@@ -36,9 +37,7 @@ pub(crate) fn find_task(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
         let job = word.parse().ok().map(|id| tree.job(id)).filter(|job| job.dir.is_dir());
         job.map(whole_job).or_else(|| by_task_id(tree, word.parse().ok()?))
     } else {
-        let prefer_own =
-            |job| if is_own(&job) { job } else { by_job_name(tree, word).filter(is_own).unwrap_or(job) };
-        let named = tree.named(Path::new(word)).map(prefer_own).map(whole_job);
+        let named = tree.named(Path::new(word)).filter(is_own).map(whole_job);
         named.or_else(|| by_array_notation(tree, word)).or_else(|| by_job_name(tree, word).map(whole_job))
     };
     found.ok_or_else(|| {
@@ -59,9 +58,7 @@ pub(crate) fn find_live(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
     {
         return found;
     }
-    let needs_own = found.as_ref().is_ok_and(|found| is_own(&found.job));
-    let live = best_match(tree, word, false)?.filter(|job| !needs_own || is_own(job));
-    live.map_or(found, |job| Ok(whole_job(job)))
+    best_match(tree, word, false)?.map_or(found, |job| Ok(whole_job(job)))
 }
 
 fn is_own(job: &JobHandle) -> bool {
@@ -86,11 +83,11 @@ fn by_task_id(tree: &JobsDir, id: u64) -> Option<JobRef> {
 fn by_array_notation(tree: &JobsDir, word: &str) -> Option<JobRef> {
     let (id, number) = word.split_once('_')?;
     let job = Some(tree.job(id.parse().ok()?)).filter(|job| job.dir.is_dir())?;
-    let task = job.spec().ok()?.array.index(number.parse().ok()?)?;
+    let task = job.public_spec().ok()?.array.index(number.parse().ok()?)?;
     Some(JobRef { job, task: Some(task) })
 }
 
-/// For each job that was selected by name, warns about other unfinished jobs with the same name.
+/// For each job that was selected by name, warns about the user's other unfinished jobs with the same name.
 pub(crate) fn warn_ambiguous_names(tree: &JobsDir, selected: &[(&str, u64)]) {
     let is_name = |word: &str| !word.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
     let selected: Vec<_> = selected.iter().filter(|(word, _)| is_name(word)).collect();
@@ -99,7 +96,7 @@ pub(crate) fn warn_ambiguous_names(tree: &JobsDir, selected: &[(&str, u64)]) {
     }
     let Ok((jobs, _)) = ps::find(tree, false, usize::MAX) else { return };
     for (name, id) in selected {
-        let others = jobs.iter().filter(|job| job.display("name") == *name && job.count("id") != *id);
+        let others = jobs.iter().filter(|job| is_own_named(job, name) && job.count("id") != *id);
         let others: Vec<_> = others.map(|job| job.display("id")).collect();
         if !others.is_empty() {
             print_error(format_args!(
@@ -114,16 +111,18 @@ fn by_job_name(tree: &JobsDir, name: &str) -> Option<JobHandle> {
     best_match(tree, name, true).ok()?
 }
 
-/// Returns the current user's newest job named `name`. If that user has none, returns the newest such job of
-/// any user.
+fn is_own_named(job: &StatusFields, name: &str) -> bool {
+    job.display("name") == name && job.count("uid") == u64::from(geteuid().as_raw())
+}
+
+/// Returns the current user's newest job named `name`.
 fn best_match(tree: &JobsDir, name: &str, includes_finished: bool) -> Outcome<Option<JobHandle>> {
-    let (mut listed, mut best) =
-        (ps::listed(tree, |index| includes_finished || index < ps::UNFINISHED_VIEWS)?, None);
-    while !listed.is_empty() && !best.as_ref().is_some_and(is_own) {
+    let mut listed = ps::listed(tree, |index| includes_finished || index < ps::UNFINISHED_VIEWS)?;
+    while !listed.is_empty() {
         let jobs = ps::statuses(tree, std::iter::from_fn(|| listed.pop_last()).take(LISTED_MAX).collect())?;
-        let named =
-            jobs.iter().filter(|job| job.display("name") == name).map(|job| tree.job(job.count("id")));
-        best = named.chain(best).max_by_key(|job| (is_own(job), job.id));
+        if let Some(id) = jobs.iter().filter(|job| is_own_named(job, name)).map(|job| job.count("id")).max() {
+            return Ok(Some(tree.job(id)));
+        }
     }
-    Ok(best)
+    Ok(None)
 }

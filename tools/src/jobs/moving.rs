@@ -22,7 +22,7 @@ pub(super) fn run(args: &Move) -> Outcome {
 }
 
 fn request(job: &JobHandle, task: Option<u32>, grace_secs: u64) -> Outcome<()> {
-    if !job.spec()?.restart {
+    if !job.public_spec()?.restart {
         return Err(Failure::new(format!("job {} cannot move, because it must not be restarted", job.id)));
     }
     if job.status()?.count("tasks_running") == 0 {
@@ -41,7 +41,7 @@ pub(crate) fn evacuate(place: &MountSelector, workers: &[&str], within_secs: u64
             job.read("tasks").map_err(|e| Failure::io("read the tasks of", &job.dir, &e)).and_then(|tasks| {
                 tasks.lines().try_for_each(|row| match row.split('\t').collect::<Vec<_>>()[..] {
                     [task, "running", _, _, node, ..]
-                        if workers.contains(&node) && job.spec()?.upstream.is_none() =>
+                        if workers.contains(&node) && job.public_spec()?.upstream.is_none() =>
                     {
                         request(&job, task.parse().ok(), grace_secs.saturating_sub(start.elapsed().as_secs()))
                     }

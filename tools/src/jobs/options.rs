@@ -51,6 +51,12 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
                 help: "File mode creation mask, such as 002 [default: your umask]",
             },
             JobOption {
+                key: "readers",
+                value: "WHO",
+                help: "Who may read the job's specification, output and directories: owner, group or all \
+                       [default: owner]",
+            },
+            JobOption {
                 key: "output",
                 value: "FILE",
                 help: "Also write stdout to this file. The file also receives stderr unless you set \

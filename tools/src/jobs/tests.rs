@@ -36,8 +36,10 @@ impl FakeJobsDir {
         fs::create_dir(&dir)?;
         let (state, exit) =
             end.map_or_else(|| (view, "\"\"".to_owned()), |(state, exit)| (state, exit.to_string()));
-        let status =
-            format!("id = {id}\nname = \"{name}\"\nstate = \"{state}\"\nexit = {exit}\nreason = \"\"\n");
+        let uid = rustix::process::geteuid().as_raw();
+        let status = format!(
+            "id = {id}\nuid = {uid}\nname = \"{name}\"\nstate = \"{state}\"\nexit = {exit}\nreason = \"\"\n"
+        );
         for (file, text) in [("status", status.as_str()), ("why", "because\n"), ("wait", "\n"), ("ctl", "")] {
             fs::write(dir.join(file), text)?;
         }

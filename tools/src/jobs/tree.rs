@@ -3,6 +3,7 @@
 use super::args::MountSelector;
 use crate::cli::{Failure, Outcome};
 use kos_core::job::spec::{self, Spec};
+use kos_types::JOB_SUMMARY_XATTR;
 use kos_view::status::StatusFields;
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -82,10 +83,27 @@ impl JobHandle {
     pub(crate) fn spec(&self) -> Outcome<Spec> {
         let path = self.dir.join("spec");
         let text = fs::read(&path).map_err(|e| Failure::io("read", &path, &e))?;
+        self.updated(spec::parse(&text))
+    }
+
+    /// Like [`Self::spec`], but returns only the public fields if the caller may not read the job file.
+    pub(crate) fn public_spec(&self) -> Outcome<Spec> {
+        match self.spec() {
+            Err(failure) if failure.denied => {
+                let mut text = vec![0; kos_types::limits::XATTR_VALUE_BYTES_MAX];
+                let len =
+                    rustix::fs::getxattr(&self.dir, JOB_SUMMARY_XATTR, &mut text[..]).map_err(|_| failure)?;
+                self.updated(Ok(spec::from_summary(&String::from_utf8_lossy(&text[..len]))))
+            }
+            spec => spec,
+        }
+    }
+
+    fn updated(&self, parsed: kos_types::Result<Spec>) -> Outcome<Spec> {
         let update = self.stored_update()?;
-        let spec = spec::parse(&text)
-            .and_then(|mut spec| spec::apply_update(&mut spec, update.as_bytes()).map(|()| spec));
-        spec.map_err(|e| Failure::new(format!("{}: {e}", path.display())))
+        let spec =
+            parsed.and_then(|mut spec| spec::apply_update(&mut spec, update.as_bytes()).map(|()| spec));
+        spec.map_err(|e| Failure::new(format!("{}: {e}", self.dir.join("spec").display())))
     }
 
     /// Returns the changes that `scontrol update` has made to the job, one on each line.

@@ -41,10 +41,10 @@ impl SlurmJob {
         .as_deref()
     }
 
-    /// Returns the job's specification, or a default specification if reading or parsing fails. Parsing can
-    /// fail if another version of kosfs accepted the job.
+    /// Returns the job's specification as far as the caller may read it, or a default specification if reading or
+    /// parsing fails. Parsing can fail if another version of kosfs accepted the job.
     pub(super) fn spec(&self, tree: &JobsDir) -> &Spec {
-        self.spec.get_or_init(|| tree.job(self.status.count("id")).spec().unwrap_or_default())
+        self.spec.get_or_init(|| tree.job(self.status.count("id")).public_spec().unwrap_or_default())
     }
 }
 

@@ -64,7 +64,7 @@ impl InteractiveJob {
         while !job.status()?.has_ended() && signals.pending().next().is_none() {
             sleep(POLL_MIN);
         }
-        sbatch::remove_old_periodically(tree, job.id)?;
+        super::retention::remove_old_periodically(tree, job.id)?;
         status
     }
 

@@ -17,6 +17,7 @@ mod install;
 mod interactive;
 mod landing;
 mod options;
+mod retention;
 mod sacct;
 mod salloc;
 mod sbatch;

@@ -4,17 +4,15 @@
 use super::error::{SlurmError, SlurmResult, print_slurm_error};
 use super::landing::Landing;
 use super::options::{self, ParsedArgs};
+use super::retention::remove_old_periodically;
 use crate::cli::{Exit, Failure, print_line};
 use crate::jobs::tree::JobsDir;
-use crate::jobs::{ps, submit, wait};
+use crate::jobs::{submit, wait};
 use kos_core::job::spec::{self, Array, Spec};
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
-use kos_view::status::unix_seconds;
-use rustix::process::geteuid;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The options that are recognized. Some are unsupported, and are listed so that the job parser can reject
 /// them with a reason.
@@ -40,11 +38,7 @@ const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "test-only", "verbose", "w
 /// trailing `# sbatch` marks the job for automatic removal.
 pub(super) const MARK: &str = "#KOS --network=yes # sbatch";
 /// Replaces [`MARK`] if the script itself turns the network off.
-const OFFLINE_MARK: &str = "#KOS --network=no # sbatch";
-/// How long finished `sbatch` jobs are kept. Slurm clients never remove their jobs, so `sbatch` removes the
-/// old ones. It does so whenever a new job's ID is a multiple of `CLEANUP_EVERY`.
-const RETENTION_SECS: u64 = 7 * 86_400;
-const CLEANUP_EVERY: u64 = 100;
+pub(super) const OFFLINE_MARK: &str = "#KOS --network=no # sbatch";
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
     let mut parsed = options::parse(OPTIONS, words, true)?;
@@ -104,6 +98,7 @@ fn script(parsed: &ParsedArgs) -> SlurmResult<(String, String, u32)> {
         let why = "error: This does not look like a batch script. Its first line must start with #! and the path to an interpreter.";
         return Err(why.into());
     }
+    spec::check_placement(&text).map_err(|e| format!("error: {e}"))?;
     if !text.ends_with(b"\n") {
         text.push(b'\n');
     }
@@ -239,35 +234,6 @@ fn job_file_name(name: &str) -> String {
     let is_plain = !name.starts_with('.') && !["~", ".tmp", ".part"].iter().any(|end| name.ends_with(end));
     let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
     if is_plain && !is_number { name.to_owned() } else { format!("sbatch{name}.sh") }
-}
-
-/// Removes the current user's `sbatch` jobs that finished more than `RETENTION_SECS` ago.
-pub(super) fn remove_old_periodically(tree: &JobsDir, new_job: u64) -> SlurmResult {
-    if !new_job.is_multiple_of(CLEANUP_EVERY) {
-        return Ok(());
-    }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let mut ended = ps::owned_by(tree, geteuid().as_raw(), true)?;
-    ended.sort_unstable();
-    for job in ended.into_iter().map(|id| tree.job(id)) {
-        // Skip a job whose status cannot be read, because another process may have removed it.
-        let Ok(status) = job.status() else { continue };
-        let is_old = |key: &str| {
-            let at = status.0.get(key).and_then(|at| unix_seconds(at.as_str()?));
-            at.is_none_or(|at| now.saturating_sub(at) > RETENTION_SECS)
-        };
-        if !is_old("submitted") {
-            break;
-        }
-        if is_old("ended")
-            && job
-                .read("spec")
-                .is_ok_and(|text| text.lines().any(|line| [MARK, OFFLINE_MARK].contains(&line)))
-        {
-            fs::remove_dir_all(&job.dir).map_err(|e| Failure::io("remove", &job.dir, &e))?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

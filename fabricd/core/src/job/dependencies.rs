@@ -107,8 +107,7 @@ pub(super) fn unregister<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) {
 /// Resolves one dependency of a job to a job ID. `word` is the dependency as the user wrote it: a job ID or
 /// the name of a job file.
 ///
-/// A name refers to the submitter's newest job with that file name. If the submitter has no such job, the
-/// jobs of other users are considered too.
+/// A name refers to the submitter's newest job with that file name.
 ///
 /// Returns `None` if the job lists its own file name as a dependency. That name would mean a different job
 /// each time the file is written.
@@ -134,17 +133,14 @@ fn find<T: MetadataRead>(
         kos_types::displaced_link_name(job.submitter.uid, name).map(|name| link_named(&name)).transpose()?;
     let link = displaced.flatten().or(link_named(name)?);
     let link = link.map(|link| txn.inode(link.ino)).transpose()?;
-    if link.as_ref().is_none_or(|link| link.attr.uid != job.submitter.uid) {
-        if own.is_none() {
-            *own = Some(read::newest_matching(&txn.tables, SEARCHED_MAX, |other| {
-                is_earlier_of_owner(other, job)
-            })?);
-        }
-        if let Some(other) = own.iter().flatten().rfind(|other| other.file_name == name) {
-            return Ok(Some(other.id));
-        }
+    if let Some(link) = link.filter(|link| link.attr.uid == job.submitter.uid) {
+        return link.target.strip_prefix(b"../").and_then(read::id_of).map_or(Ok(None), if_stored);
     }
-    link.and_then(|link| read::id_of(link.target.strip_prefix(b"../")?)).map_or(Ok(None), if_stored)
+    if own.is_none() {
+        *own =
+            Some(read::newest_matching(&txn.tables, SEARCHED_MAX, |other| is_earlier_of_owner(other, job))?);
+    }
+    Ok(own.iter().flatten().rfind(|other| other.file_name == name).map(|other| other.id))
 }
 
 /// Updates the jobs that wait for the given job. Call this when that job has finished or is being removed.

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use kos_types::{Job, JobId, JobState, Result};
 
-use super::{environment, missing_image_hint, read, sched, spec};
+use super::{environment, read, sched, spec};
 use crate::MetadataRead;
 
 /// The maximum number of dependencies listed in an explanation.
@@ -108,7 +108,6 @@ pub fn why(job: &Job) -> Option<String> {
 ///
 /// - A Slurm option is ignored.
 /// - The job should inherit the submitter's environment, but that environment is unknown.
-/// - The job's container image is missing.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -127,11 +126,6 @@ pub fn spec_warnings<T: MetadataRead>(tables: &T, id: JobId, text: &[u8]) -> Res
     }
     if environment(tables, id, &spec)?.is_none() {
         unmet += ENVIRONMENT;
-    }
-    if spec.kubernetes.is_some()
-        && let Some(image) = missing_image_hint(tables, &spec, &read::job(tables, id)?.submitter)?
-    {
-        unmet += &format!("\nthe job uses the machine's files instead of an image: {image}");
     }
     Ok(unmet)
 }

@@ -30,6 +30,14 @@ fn is_trusted<T: MetadataRead>(tables: &T, path: &str, user: &Submitter) -> Resu
     Ok(finder.resolve_through(path, is_own)?.is_some())
 }
 
+/// Returns the paths under which an image may be stored. A name without a tag means the tag `latest`.
+fn stored_paths(name: &str) -> impl Iterator<Item = String> {
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains([':', '@']));
+    let other =
+        if has_tag { name.strip_suffix(":latest").map(String::from) } else { Some(format!("{name}:latest")) };
+    [String::from(name)].into_iter().chain(other).map(|name| format!("{IMAGES}/{name}"))
+}
+
 /// Returns the path or address of the job's container image. Returns `None` if the job names no image. For a Kubernetes
 /// Job, also returns `None` if the image is not stored in the filesystem and the policy names no registry.
 ///
@@ -43,9 +51,10 @@ pub fn find_image<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) ->
         };
         return Ok(spec.image.as_ref().map(absolute));
     };
-    let path = format!("{IMAGES}/{name}");
-    if is_trusted(tables, &path, user)? {
-        return Ok(Some(path));
+    for path in stored_paths(name) {
+        if is_trusted(tables, &path, user)? {
+            return Ok(Some(path));
+        }
     }
     let registry = match super::policy(tables) {
         Err(e) if e.kind() == Kind::Invalid => None,
@@ -86,11 +95,13 @@ pub fn missing_image_hint<T: MetadataRead>(
     if find_image(tables, spec, user)?.is_some() {
         return Ok(None);
     }
-    if (InputFinder { tables, mount: "/kos", user }).resolve(&format!("{IMAGES}/{name}"))?.is_some() {
-        return Ok(Some(format!(
-            "the image {IMAGES}/{name} is not used, because another user can change it. To share images, root must own \
-             {IMAGES}, and not every user may be able to write to it"
-        )));
+    for path in stored_paths(name) {
+        if (InputFinder { tables, mount: "/kos", user }).resolve(&path)?.is_some() {
+            return Ok(Some(format!(
+                "the image {path} is not used, because another user can change it. To share images, root must own \
+                 {IMAGES}, and not every user may be able to write to it"
+            )));
+        }
     }
     let dir = name.rsplit_once('/').map_or_else(String::new, |(dir, _)| format!("/{dir}"));
     Ok(Some(format!(
@@ -99,15 +110,7 @@ pub fn missing_image_hint<T: MetadataRead>(
     )))
 }
 
-/// Rejects a job that cannot run because its container image is missing. A job that specifies its own command
-/// is accepted, because it can run without the image.
+/// Rejects a Kubernetes Job whose container image is missing.
 pub(super) fn check<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) -> Result<()> {
-    let has_program = spec.command.as_ref().is_none_or(|command| !command.is_empty());
-    match missing_image_hint(tables, spec, user)?.filter(|_| !has_program) {
-        Some(why) => Err(Error::new(
-            Kind::Invalid,
-            format!("{why}. Alternatively, set `command` to run a program without the image"),
-        )),
-        None => Ok(()),
-    }
+    missing_image_hint(tables, spec, user)?.map_or(Ok(()), |why| Err(Error::new(Kind::Invalid, why)))
 }

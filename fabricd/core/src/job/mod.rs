@@ -8,9 +8,11 @@
 //!
 //! - `spec` parses job files.
 //! - `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
+//! - `privacy` decides who may read a job's files.
 //! - `sched` decides where tasks run.
 //! - `plan` decides when running tasks are paused or stopped.
 //! - `fetcher` submits the jobs that serve upstream and export directories.
+//! - `snapshots` shows the files of jobs in snapshots.
 //! - `rollout` updates a service to a new version.
 
 mod accounting;
@@ -28,6 +30,7 @@ pub mod isolation;
 mod job_limits;
 mod lifecycle;
 pub mod plan;
+mod privacy;
 mod read;
 mod record;
 mod remove;
@@ -36,6 +39,7 @@ pub mod requests;
 pub mod rollout;
 pub mod sched;
 pub mod signed;
+pub mod snapshots;
 pub mod spec;
 mod state;
 mod submit;
@@ -57,6 +61,8 @@ pub use image::{download_progress, find_image, missing_image_hint};
 pub use inputs::{InputFinder, NAMES_MAX, SealedInputs, describe_cached_share};
 pub use job_limits::exceeded_limit;
 pub use lifecycle::LOST_TO_FLAPPING;
+pub(crate) use privacy::close_unchecked_jobs;
+pub use privacy::{has_unchecked_jobs, spec_mode};
 pub(crate) use read::skip_job_ids;
 pub use read::{
     active, all, is_public, job, newest_public, of_dir, policy, spec as spec_of, stored_update, task, tasks,
@@ -129,6 +135,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
 /// unfinished jobs.
 fn open<T: MetadataRead>(txn: &mut Txn<'_, T>, resumes: bool) -> Result<()> {
     tree::make_tree(txn)?;
+    privacy::close_rejected(txn)?;
     let mut after = JobId(0);
     loop {
         let jobs = active(&txn.tables, after, 256)?;

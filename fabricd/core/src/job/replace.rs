@@ -23,6 +23,12 @@ pub(super) fn inherit_messages<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job,
         if !old.is_replaceable() || old.actor != spec.actor {
             return Err(refused(id.0, "it must be an actor with `replace` and the same state file"));
         }
+        if old.readers != spec.readers {
+            return Err(refused(
+                id.0,
+                "it must have the same `readers`, because both jobs share their messages",
+            ));
+        }
     }
     let dir = read::job(&txn.tables, newest)?.dir;
     for name in [INBOX, &b"stdout"[..]] {

@@ -9,7 +9,9 @@ use kos_types::{Cred, FileKind, Ino, JOBS, Job, JobId, JobState, Result, Submitt
 use super::read::{self, job};
 use super::record::{JobCounters, decode, encode};
 use super::tree::{self, INBOX, add_name_link, create_inode};
-use super::{accounting, address, admission, callback, dependencies, environment, fetcher, image, spec};
+use super::{
+    accounting, address, admission, callback, dependencies, environment, fetcher, image, privacy, spec,
+};
 use crate::extents::{self, CommitParts};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
@@ -68,6 +70,7 @@ pub(super) fn create<T: MetadataRead>(
     let (id, numbers) = (JobId(last + 1), spec.task_id_count());
     let counters = JobCounters { last: id.0 + u64::from(numbers), stored: stored + 1 };
     txn.tables.put(keys::JOBS.to_vec(), counters.encode());
+    privacy::note_new_ids(txn, last, counters.last)?;
     let mut job = Job {
         id,
         state: JobState::New,
@@ -95,14 +98,13 @@ pub(super) fn create<T: MetadataRead>(
     // looked up by name in that directory. The new link would hide the previous job with the same file name.
     apply_spec(txn, &mut job, spec, (text, &submitter.env))?;
 
-    // Copy the read permissions of the submitted job file to the files in the job's directory. Only the owner
-    // can write to those files.
-    let file_mode = 0o600 | mode & 0o044;
-    let dir_mode = file_mode | 0o100 | (mode & 0o044) >> 2;
+    let (file_mode, dir_mode) = (spec.readers.file_mode(), spec.readers.dir_mode());
+    // Users who may read the submitted file may also enter the job's directory, where they see the job's status.
+    let row_mode = dir_mode | mode & 0o044 | (mode & 0o044) >> 2;
     let cred = Cred { uid: submitter.uid, gid: submitter.gid };
     let new = |kind, mode| namespace::NewInode { kind, mode, umask: 0, cred, rdev: 0, target: &[] };
     let name = id.0.to_string();
-    job.dir = create_inode(txn, JOBS, name.as_bytes(), new(FileKind::Dir, dir_mode))?.ino;
+    job.dir = create_inode(txn, JOBS, name.as_bytes(), new(FileKind::Dir, row_mode))?.ino;
     for output in ["stdout", "stderr"] {
         create_inode(txn, job.dir, output.as_bytes(), new(FileKind::File, file_mode))?;
     }
@@ -127,6 +129,8 @@ fn apply_spec<T: MetadataRead>(
     spec: &spec::Spec,
     (text, env): (&[u8], &[u8]),
 ) -> Result<()> {
+    let text = spec::normalize(text)?;
+    spec::check_placement(&text)?;
     spec::check_bounds(spec)?;
     job.name = spec.name.clone().map_or_else(|| printable(&job.file_name), String::into_bytes);
     job.pause |= spec.slurm.as_ref().is_some_and(|slurm| slurm.is_held);
@@ -142,7 +146,7 @@ fn apply_spec<T: MetadataRead>(
     accounting::store_task_resources(txn, job.id, spec);
     // Store the job file as UTF-8 with Unix line endings. If the file is a script, this stored copy is the
     // one that runs.
-    txn.tables.put(keys::job_text(job.id), spec::normalize(text)?.into_owned());
+    txn.tables.put(keys::job_text(job.id), text.into_owned());
     address::check_listen(&txn.tables, job, spec)?;
     job.tasks = TaskCounts { total: spec.array.batches(), ..TaskCounts::default() };
     Ok(())
@@ -167,7 +171,10 @@ fn create_special_file<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &
         return Ok(());
     }
     let cred = Cred { uid: job.submitter.uid, gid: job.submitter.gid };
-    let mode = txn.inode(job.dir)?.attr.mode & if name == ADDRESS { 0o444 } else { 0o666 };
+    let mode = match name {
+        INBOX => spec.readers.file_mode(),
+        _ => txn.inode(job.dir)?.attr.mode & if name == ADDRESS { 0o444 } else { 0o666 },
+    };
     let new = namespace::NewInode { kind: FileKind::File, mode, umask: 0, cred, rdev: 0, target: &[] };
     let file = create_inode(txn, job.dir, name, new)?;
     if name == ADDRESS {
@@ -195,6 +202,7 @@ pub(super) fn resubmit<T: MetadataRead>(
         let old = read::spec(&txn.tables, &job)?;
         if old.is_replaceable()
             || spec.is_replaceable()
+            || old.readers != spec.readers
             || admission::memory_type(&txn.tables, &old)? != admission::memory_type(&txn.tables, &spec)?
         {
             return Ok(None);
@@ -206,6 +214,7 @@ pub(super) fn resubmit<T: MetadataRead>(
             }
             let last = id.0 + u64::from(spec.task_id_count());
             txn.tables.put(keys::JOBS.to_vec(), JobCounters { last, ..counters }.encode());
+            privacy::note_new_ids(txn, counters.last, last)?;
         }
         // Record how many job IDs the job's tasks now use. If that number has shrunk, the surplus IDs stay
         // unused, because job IDs are never reused.

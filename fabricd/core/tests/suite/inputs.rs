@@ -1,7 +1,7 @@
 //! Tests of the search for a job's sealed input files. The search must respect the permissions of the user
 //! who submitted the job.
 
-use kos_core::job::{InputFinder, NAMES_MAX, describe_cached_share, find_image, spec, spec_warnings, text};
+use kos_core::job::{InputFinder, NAMES_MAX, describe_cached_share, find_image, spec};
 use kos_types::{Cred, FileKind, Ino, Op, ROOT, SetAttr, SetSize, Submitter};
 
 use crate::fs::Fs;
@@ -135,28 +135,34 @@ fn cached_share_is_described() {
 
 #[test]
 fn kubernetes_job_uses_image_stored_on_the_mount() {
-    let job = |command: &str| {
+    let job = |image: &str, command: &str| {
         let text = format!(
-            "apiVersion: batch/v1\nkind: Job\nspec:\n  template:\n    spec:\n      containers:\n      - image: acme/app:1\n{command}"
+            "apiVersion: batch/v1\nkind: Job\nspec:\n  template:\n    spec:\n      containers:\n      - image: {image}\n{command}"
         );
         text.into_bytes()
     };
     let mut fs = crate::job::start();
-    let refused = crate::job::submit(&mut fs, "k", &job(""), None).expect_err("no program").to_string();
     let typed = "mkdir -p /kos/mem/images/acme; docker save acme/app:1 -o /kos/mem/images/acme/app:1";
-    assert!(refused.contains(typed) && refused.contains("set `command`"), "{refused}");
-    let id = crate::job::submit(&mut fs, "k", &job("        command: [x]\n"), None).expect("accepted").id;
-    let unmet = |fs: &Fs| spec_warnings(&fs.tables, id, &text(&fs.tables, id).expect("text")).expect("reads");
-    assert!(unmet(&fs).contains(typed), "{}", unmet(&fs));
-    let image = |fs: &Fs| {
-        let spec = spec::parse(&text(&fs.tables, id).expect("text")).expect("a job");
-        find_image(&fs.tables, &spec, &user(7, "")).expect("reads")
-    };
-    assert_eq!(image(&fs), None);
+    for command in ["", "        command: [x]\n"] {
+        let refused =
+            crate::job::submit(&mut fs, "k", &job("acme/app:1", command), None).expect_err("no image");
+        assert!(refused.to_string().contains(typed), "{refused}");
+    }
     let images = fs.create(ROOT, "images", FileKind::Dir);
     let acme = fs.create(images, "acme", FileKind::Dir);
-    fs.create(acme, "app:1", FileKind::Dir);
-    assert_eq!(image(&fs).as_deref(), Some("/kos/mem/images/acme/app:1"));
-    assert_eq!(unmet(&fs), "");
-    crate::job::submit(&mut fs, "own", &job(""), None).expect("it has a program");
+    for name in ["app:1", "tagged:latest", "untagged"] {
+        fs.create(acme, name, FileKind::Dir);
+    }
+    for (named, stored) in [
+        ("app:1", Some("app:1")),
+        ("tagged", Some("tagged:latest")),
+        ("untagged:latest", Some("untagged")),
+        ("app", None),
+        ("untagged:1", None),
+    ] {
+        let text = job(&format!("acme/{named}"), "");
+        let found = find_image(&fs.tables, &spec::parse(&text).expect("a job"), &user(7, "")).expect("reads");
+        assert_eq!(found, stored.map(|name| format!("/kos/mem/images/acme/{name}")));
+        assert_eq!(crate::job::submit(&mut fs, "k", &text, None).is_ok(), stored.is_some(), "{named}");
+    }
 }

@@ -84,7 +84,7 @@ fn job_runs_and_removal_leaves_no_records() {
     assert_eq!(read::readlink(&fs.tables, link), Ok(b"../1".to_vec()));
     assert_eq!(
         read::lookup(&fs.tables, new.dir, b"stdout").map(|attr| (attr.uid, attr.mode)),
-        Ok((7, 0o644))
+        Ok((7, 0o600))
     );
     let again = submit(&mut fs, "x", ONCE, Some(new.id)).expect("accepted again");
     assert_eq!((again.id, &again.name[..]), (new.id, &b"other"[..]));
@@ -672,7 +672,8 @@ fn dependency_by_name_prefers_the_submitters_own_job() {
         let op = JobOp::Submit { file_name: name.into(), submitter, mode: 0o644, text, again: None };
         run(&mut fs, op).expect("accepted").id
     });
-    assert_eq!(queue_job(&mut fs, "next", "--afterok=prep,shared").expect("accepted").after, [own, shared]);
+    let both = format!("--afterok=prep,{}", shared.0);
+    assert_eq!(queue_job(&mut fs, "next", &both).expect("accepted").after, [own, shared]);
     let singleton = queue_job(&mut fs, "x", "\n#SBATCH -d singleton -J prep").expect("accepted");
     assert_eq!((singleton.state, singleton.after), (JobState::Waiting, vec![own]));
 }

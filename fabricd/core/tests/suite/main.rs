@@ -26,6 +26,7 @@ mod inline;
 mod inputs;
 mod invariants;
 mod job;
+mod job_privacy;
 mod job_values;
 mod large_inputs;
 mod lease;

@@ -156,6 +156,7 @@ impl DaemonView {
                 self.node.reservation_remarks(),
                 self.draining_disk_remarks(),
                 self.workers.gpu_remarks(|out| out.fault.is_none()),
+                self.workers.mount_remarks(),
                 drain_remarks(&drained_nodes).collect(),
                 maintenance.iter().map(super::maintenance::remark).collect(),
                 self.cluster_remarks(),

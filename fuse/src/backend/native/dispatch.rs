@@ -192,10 +192,10 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
             Operation::Flush { fh, lock_owner } => reply.done(all.flush(node, fh, lock_owner, context)),
             Operation::Opendir { .. } => reply.bytes(encode::open(0, 0, 0)),
             Operation::Readdir { off, size, plus: false, .. } => {
-                all.readdir(node, off, dir_listing::<false>(reply, size));
+                all.readdir(node, off, context, dir_listing::<false>(reply, size));
             }
             Operation::Readdir { off, size, plus: true, .. } => {
-                all.readdir(node, off, dir_listing::<true>(reply, size));
+                all.readdir(node, off, context, dir_listing::<true>(reply, size));
             }
             Operation::Releasedir { .. } | Operation::Destroy => reply.done(Ok(())),
             Operation::Fsyncdir { .. } => all.fsyncdir(node, context, empty(reply)),

@@ -182,8 +182,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let allowed = leased
                 .and_then(|()| if is_stored { fs.locks.check_process(context.caller.pid) } else { Ok(()) });
             let writer = is_write_access(flags).then_some(context.caller);
-            let allowed =
-                allowed.and_then(|()| writer.map_or(Ok(()), |writer| fs.check_writer(node, writer)));
+            let allowed = allowed.and_then(|()| match writer {
+                Some(writer) => fs.check_writer(node, writer),
+                None => fs.check_job_reader(node, context.caller),
+            });
             let mut opened = allowed.and_then(|()| {
                 let personal = writer.is_none().then(|| fs.open_personal(node, context.caller)).flatten();
                 personal.map_or_else(|| fs.open(node, how, &|copy| reply.register(copy)), Ok)

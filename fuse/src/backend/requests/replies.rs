@@ -9,7 +9,7 @@ use kos_types::{Attr, Dirent, Error, Fabric, FileKind, Ino, Kind, LockOutcome};
 use crate::arena::boot_micros;
 use crate::file::ReadData;
 use crate::fs::Fs;
-use crate::jobs::names_ttl;
+use crate::jobs::{names_ttl, own_link_name};
 use crate::kernel_cache::{Backing, CacheMode};
 use crate::leases::KernelNotification;
 
@@ -198,19 +198,26 @@ pub(super) fn lock_result(answer: Result<LockOutcome, Error>) -> FuseResult<()> 
     }
 }
 
+/// The entries that a directory listing may include.
+pub(super) enum Selection {
+    All,
+    /// The files whose attributes are covered by a lease. The reply ends at the first regular file without a
+    /// lease, and leaves that file out.
+    ///
+    /// The first entry of the reply is an exception: it is included even without a lease. The kernel would take
+    /// an empty reply for the end of the directory.
+    Leased(Vec<Ino>),
+    /// One user's links in `jobs/by-name`.
+    NamesOf(u32),
+}
+
 /// Replies with a directory listing.
-///
-/// The optional `leased` argument lists the files whose attributes are covered by a lease. If it is given,
-/// the reply ends at the first regular file without a lease, and leaves that file out.
-///
-/// The first entry of the reply is an exception: it is included even without a lease. The kernel would take
-/// an empty reply for the end of the directory.
 pub(super) fn listing<F: Fabric, L: DirReply>(
     fs: &Fs<F>,
     mut reply: L,
     dir: Ino,
     after: u64,
-    leased: Option<Vec<Ino>>,
+    selection: Selection,
 ) {
     let snapshot = match map_errno(fs.snapshot_of(dir)) {
         Ok(snapshot) => snapshot,
@@ -219,6 +226,15 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
     let mut looked_up = Vec::new();
     let mut first = true;
     let result = fs.list(dir, after, L::IS_PLUS, |entry| {
+        let own;
+        let entry = match selection {
+            Selection::NamesOf(uid) if entry.attr.kind == FileKind::Symlink => {
+                let Some(name) = own_link_name(uid, entry) else { return false };
+                own = Dirent { name: name.to_vec(), ..entry.clone() };
+                &own
+            }
+            _ => entry,
+        };
         let file = L::IS_PLUS && entry.attr.kind == FileKind::File;
         if file {
             // Record the size that is reported to the kernel. The kernel may not update its cached size from
@@ -227,7 +243,10 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
             fs.kernel_inodes
                 .with_file(entry.attr.ino, |file| file.report_size(entry.attr.size, boot_micros()));
         }
-        if file && !first && leased.as_ref().is_some_and(|leased| !leased.contains(&entry.attr.ino)) {
+        if file
+            && !first
+            && matches!(&selection, Selection::Leased(files) if !files.contains(&entry.attr.ino))
+        {
             return true;
         }
         first = false;

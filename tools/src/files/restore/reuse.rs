@@ -104,6 +104,9 @@ impl Survey {
         for entry in fs::read_dir(from)? {
             let entry = entry?;
             let (from, to, old) = (entry.path(), to.join(entry.file_name()), entry.metadata()?);
+            if crate::files::snapshot_paths::is_other_tree(&old) {
+                continue;
+            }
             let new = match fs::symlink_metadata(&to) {
                 Err(error) if is_missing(&error) => {
                     self.missing.push((from, to));

@@ -42,8 +42,6 @@ pub(super) struct NodeAllocator<'a> {
     pub(super) free: Vec<ResourceVector>,
     shared_gpus: Vec<Vec<SharedGpu>>,
     costs: Vec<u32>,
-    /// The labels of all nodes. Collected only if some job has a `label_if_known` constraint.
-    known_labels: BTreeSet<&'a str>,
     /// The nodes that have free cores, as `(score, node)` with the best first.
     ranked: BTreeSet<(i128, usize)>,
     largest: ResourceVector,
@@ -86,7 +84,6 @@ impl<'a> NodeAllocator<'a> {
             free: nodes.iter().map(unshared).collect(),
             shared_gpus: nodes.iter().map(|node| node.shared_gpus.clone()).collect(),
             costs: nodes.iter().map(cost).collect(),
-            known_labels: BTreeSet::new(),
             ranked: BTreeSet::new(),
             largest: ResourceVector([largest(0), largest(1), largest(2), largest(3)]),
             reservations: policy.reservations.iter().map(|of| PlacedReservation::new(of, nodes)).collect(),
@@ -97,10 +94,6 @@ impl<'a> NodeAllocator<'a> {
             host_ports: BTreeMap::new(),
         };
         allocator.ranked = (0..nodes.len()).map(|node| (allocator.score(node), node)).collect();
-        if items.iter().any(|item| item.request.constraints.label_if_known.is_some()) {
-            allocator.known_labels =
-                nodes.iter().flat_map(|node| &node.labels).map(|label| &**label).collect();
-        }
         for (node, view) in nodes.iter().enumerate() {
             let held = view.held.iter().filter_map(|(request, _)| request.constraints.host_port);
             allocator.host_ports.extend(held.map(|port| ((port, node), 1)));
@@ -282,10 +275,6 @@ impl<'a> NodeAllocator<'a> {
             |counts: &BTreeMap<_, i32>, name| counts.get(&(name, node)).is_none_or(|count| *count == 0);
         self.needs(request, node).fits(&free)
             && constraints.labels.iter().all(|label| labels.contains(label))
-            && constraints
-                .label_if_known
-                .as_ref()
-                .is_none_or(|label| labels.contains(label) || !self.known_labels.contains(label.as_str()))
             && !constraints.avoid.iter().any(|label| labels.contains(label))
             && constraints.apart.iter().all(|name| none(&self.tasks_by_name, name))
             && none(&self.anti_affinity, &request.name)

@@ -55,9 +55,6 @@ pub enum Preempt {
 pub struct PlacementConstraints {
     /// Labels that a node must have.
     pub labels: Vec<String>,
-    /// A label that the chosen node must have. The requirement is ignored if no node in the cluster has the
-    /// label. It is used for the GPU types that Slurm scripts request.
-    pub label_if_known: Option<String>,
     /// Labels that a node must not have.
     pub avoid: Vec<String>,
     /// Affinity: this job prefers the nodes on which the named jobs are running.

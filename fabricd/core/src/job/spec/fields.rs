@@ -45,6 +45,8 @@ pub struct Spec {
     pub env: Vec<(String, String)>,
     /// The file mode creation mask. It defaults to the submitter's.
     pub umask: Option<u32>,
+    /// Who may read the job's specification, output and directories.
+    pub readers: Readers,
     /// How long the job's GPUs may be unused before the job ends.
     pub idle_secs: Option<u64>,
     /// How long the job may write no output before it restarts.
@@ -188,6 +190,17 @@ impl Spec {
     pub fn gpu_milli(&self) -> u32 {
         self.gpu_share_milli.unwrap_or_else(|| self.gpus.saturating_mul(WHOLE_GPU))
     }
+}
+
+/// The users who may read a job's files, besides root.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readers {
+    /// Only the submitter.
+    Owner,
+    /// Also the submitter's primary group.
+    Group,
+    /// All users, including visitors of the console.
+    All,
 }
 
 /// When and how to signal a task to write a checkpoint. The task saves its state in the job's `work/`

@@ -11,7 +11,7 @@ use kos_types::{Sandbox, limits};
 
 use super::array::{self, Array};
 use super::error::{SpecError, combine, spec_error};
-use super::fields::{Checkpoint, DependencyKind, PIDS_MAX, Ranks, Spec};
+use super::fields::{Checkpoint, DependencyKind, PIDS_MAX, Ranks, Readers, Spec};
 use super::file_pattern;
 use super::kernel::{self, Device};
 use super::ranks::{PER_NODE_MAX, RANKS_MAX};
@@ -20,7 +20,7 @@ use super::tree::{SpecItem, SpecValue};
 use crate::job::sched::Preempt;
 
 /// The names of all keys, for error messages and for tools that build a job from command-line options.
-pub const KEYS: &str = "name, command, args, image, env, umask, time, idle, stall, cpus, mem, fuel, gpus, bandwidth, priority, type, array, batch, gang, ranks, per_node, after, afterok, \
+pub const KEYS: &str = "name, command, args, image, env, umask, readers, time, idle, stall, cpus, mem, fuel, gpus, bandwidth, priority, type, array, batch, gang, ranks, per_node, after, afterok, \
                                afternotok, retries, backoff, restart, checkpoint, preempt, on, with, apart, reads, writes, network, pids, sandbox, \
                                actor, replace, port, health, copies, listen, drain, health_timeout, startup, \
      output, error, callback, kernel, grid, threads, block, device, parts";
@@ -43,6 +43,7 @@ impl Default for Spec {
             args: Vec::new(),
             env: Vec::new(),
             umask: None,
+            readers: Readers::Owner,
             idle_secs: None,
             stall_secs: None,
             time_secs: None,
@@ -133,6 +134,14 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
         "env" => environment(spec, item)?,
         "time" => spec.time_secs = Some(units::seconds(item.as_word()?).map_err(invalid_value)?),
         "umask" => spec.umask = Some(umask(item)?),
+        "readers" => {
+            spec.readers = match item.as_text()? {
+                "owner" => Readers::Owner,
+                "group" => Readers::Group,
+                "all" => Readers::All,
+                other => return Err(item.error(format!("readers={other}: expected owner, group or all"))),
+            }
+        }
         "cpus" => spec.cpus = Some(item.as_number(1..=CPUS_MAX)?),
         "mem" => spec.mem_bytes = Some(units::bytes(item.as_word()?).map_err(invalid_value)?),
         "bandwidth" => spec.net_mbit = units::megabits(item.as_word()?).map_err(invalid_value)?,

@@ -1,5 +1,4 @@
-//! Parses a Kubernetes Job (`batch/v1`). kosfs never pulls container images. If the Job's image is not
-//! already stored in kosfs, the command runs on the machine's own root filesystem.
+//! Parses a Kubernetes Job (`batch/v1`).
 
 use alloc::borrow::ToOwned;
 use alloc::format;

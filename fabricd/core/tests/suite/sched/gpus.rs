@@ -49,13 +49,3 @@ fn two_free_halves_serve_neither_a_larger_task_nor_another_user() {
         assert_eq!(starts(&needing(uid, milli), 3, &[gpu_node(&[500, 500])]).len(), count, "{uid} {milli}");
     }
 }
-
-#[test]
-fn slurm_gpu_type_binds_only_if_a_node_has_it() {
-    let nodes = [gpu_node(&[]), NodeView { labels: vec!["gpu=h100".into()], ..gpu_node(&[]) }];
-    let mut request = needing(1000, 2000);
-    request.constraints.label_if_known = Some("gpu=h100".into());
-    assert_eq!(starts(&request, 2, &nodes), [(1, None)]);
-    request.constraints.label_if_known = Some("gpu=k80".into());
-    assert_eq!(starts(&request, 2, &nodes).len(), 2);
-}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use kos_types::limits::{LIST_ENTRIES_MAX, XATTR_NAME_BYTES_MAX};
 use kos_types::xattr::{ANY_STANDBY, COPIES, LAYOUT, STANDBY, STORED_AS, USAGE};
 use kos_types::{Attr, Dirent, Error, Ino, Kind, Result};
+use kos_types::{JOB_SPEC_MODE_XATTR, JOB_SUMMARY_XATTR};
 
 use super::extents::CachedExtents;
 use crate::protocol::message::{MountRequest, MountResponse};
@@ -19,7 +20,8 @@ pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
     match *request {
         // Never cache these extended attributes, because the leader computes them for each request.
         MountRequest::Xattr(_, ref name)
-            if matches!(&name[..], USAGE | COPIES | LAYOUT | STORED_AS | STANDBY | ANY_STANDBY) =>
+            if matches!(&name[..], USAGE | COPIES | LAYOUT | STORED_AS | STANDBY | ANY_STANDBY)
+                || [JOB_SUMMARY_XATTR, JOB_SPEC_MODE_XATTR].iter().any(|own| own.as_bytes() == name) =>
         {
             None
         }
