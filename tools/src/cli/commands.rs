@@ -142,9 +142,10 @@ pub(crate) enum Command {
     Near(NearArgs),
     /// Load sealed files into the RAM cache of this machine or of all machines
     ///
-    /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed
-    /// files in them. Nodes do not cache files smaller than 64 KiB, so the command reads such files into this machine's
-    /// Linux page cache instead. Files in a directory created with `kos upstream` are downloaded first.
+    /// The command waits until the cached copies are complete. It searches directories recursively, follows symbolic
+    /// links to files, and reports what it skips, such as unsealed files. Nodes do not cache files smaller than 64 KiB,
+    /// so the command reads such files into this machine's Linux page cache instead. Files in a directory created with
+    /// `kos upstream` are downloaded first.
     Warm(warm::Warm),
     /// Show an S3 bucket or a Hugging Face repository as a directory
     ///

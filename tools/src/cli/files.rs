@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Seal {
-    /// Include all files in directories, recursively. Symbolic links inside them are skipped
+    /// Include all files in directories, recursively. Symbolic links to files on kosfs are followed, and skipped
+    /// entries are reported
     #[arg(short, long)]
     pub(crate) recursive: bool,
     /// Files or directories on kosfs
