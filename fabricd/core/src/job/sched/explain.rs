@@ -69,9 +69,10 @@ pub fn reasons(
     let waiting = order.into_iter().filter(|&at| !matches!(items[at].state, SchedState::Running { .. }));
     for (ahead, at) in waiting.enumerate() {
         let item = &items[at];
+        let is_suitable = |node: usize| allocator.admits(item.request, node, nodes[node].capacity.amount());
         let is_eligible = |node: usize| match item.state {
             SchedState::Frozen { node: own } => own == node,
-            _ => !nodes[node].draining && allocator.admits(item.request, node, nodes[node].capacity.amount()),
+            _ => !nodes[node].draining && is_suitable(node),
         };
         let best = (0..nodes.len())
             .filter(|&node| is_eligible(node))
@@ -101,11 +102,24 @@ pub fn reasons(
                 starts_ms.map(|starts| starts - now_ms),
                 runs_ms,
             )
+        } else if let Some(node) = (0..nodes.len()).find(|&node| is_suitable(node)) {
+            let node = &nodes[node].name;
+            let position = queue_position(ahead, item, node);
+            format!("{position}; needs {node}, which is in maintenance or draining")
         } else {
             explain_unschedulable(item, nodes)
         });
     }
     reasons
+}
+
+fn queue_position(ahead: usize, item: &SchedTask<'_>, node: &str) -> String {
+    match (ahead, item.state) {
+        (0, SchedState::Frozen { .. }) => format!("frozen on {node}, it is next"),
+        (0, _) => "it is next".into(),
+        (count, SchedState::Frozen { .. }) => format!("frozen on {node}, with {count} ahead of it"),
+        (count, _) => format!("queued with {count} ahead of it"),
+    }
 }
 
 /// Explains why a task is still queued, although some node is able to run it. The message gives the task's
@@ -118,12 +132,7 @@ fn explain_queued(
     starts_ms: Option<u64>,
     runs_ms: Option<u64>,
 ) -> String {
-    let mut line = match (ahead, item.state) {
-        (0, SchedState::Frozen { .. }) => format!("frozen on {node}, it is next"),
-        (0, _) => "it is next".into(),
-        (count, SchedState::Frozen { .. }) => format!("frozen on {node}, with {count} ahead of it"),
-        (count, _) => format!("queued with {count} ahead of it"),
-    };
+    let mut line = queue_position(ahead, item, node);
     if let Some(shortage) = shortage {
         line += &format!("; {shortage} on {node}");
     }
@@ -179,9 +188,10 @@ fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
         Some(shortage) if !nodes.iter().any(|node| need.fits(&node.capacity.amount())) => {
             format!("no node is large enough; {shortage} on {}", largest.name)
         }
-        _ => "no node that is large enough can accept it: each is draining, or is excluded by labels, \
-            reservations or `apart`"
-            .into(),
+        _ => {
+            "no node that is large enough can accept it: each is excluded by labels, reservations or `apart`"
+                .into()
+        }
     }
 }
 

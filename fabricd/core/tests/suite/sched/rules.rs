@@ -417,6 +417,24 @@ fn explanation_names_shortage_and_estimate() {
 }
 
 #[test]
+fn job_that_waits_for_a_draining_node_is_not_unschedulable() {
+    let mut nodes = [node("n1", 4)];
+    nodes[0].draining = true;
+    let requests = [request(1, 4, 0), request(2, 5, 1)];
+    let items = requests.each_ref().map(|request| SchedTask {
+        request,
+        index: 0,
+        state: SchedState::Queued,
+        ran_ms: 0,
+    });
+    let why = |at| why(&SchedulingPolicy::default(), &SchedulerMemory::default(), 10_000, &items, &nodes, at);
+    assert_eq!(
+        [0, 1].map(|at| kos_core::job::why_kind(&why(at).expect("it waits"))),
+        [Some("room"), Some("never")]
+    );
+}
+
+#[test]
 fn policies_are_printed_as_they_are_read() {
     let texts = [
         "",
