@@ -28,6 +28,7 @@ mod mount_point;
 mod netns;
 mod operations;
 mod other_users;
+mod read_only;
 mod redundancy;
 mod refusals;
 mod restore;

@@ -2,10 +2,10 @@
 //! `/proc`, because PIDs are reused.
 
 use crate::cli::{Failure, Outcome};
-use crate::node::data_dir::DataDir;
+use crate::node::data_dir::{DataDir, MARKER};
 use kos_rpc::first_dir;
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 use std::ffi::OsStr;
 use std::io;
@@ -136,8 +136,20 @@ fn search_failure(data_dir: &DataDir, error: &io::Error) -> Failure {
     Failure::io("find the daemon of", &data_dir.path, error)
 }
 
+/// Fails with `PermissionDenied` if the node belongs to another user, even if its data directory is readable. Only
+/// root can examine that user's processes and private files, which would otherwise seem to be absent.
+pub(crate) fn refuse_foreign(data_dir: &DataDir) -> io::Result<()> {
+    let caller = geteuid();
+    let is_foreign = |marker: std::fs::Metadata| marker.uid() != caller.as_raw();
+    if !caller.is_root() && std::fs::metadata(data_dir.path.join(MARKER)).is_ok_and(is_foreign) {
+        return Err(Errno::ACCESS.into());
+    }
+    Ok(())
+}
+
 /// Scans `/proc` for all `fabricd` processes that use the data directory.
 fn scan_processes(data_dir: &DataDir) -> io::Result<Vec<(i32, ProcessRole)>> {
+    refuse_foreign(data_dir)?;
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok());

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
 use crate::node::nodes;
-use crate::process::netns;
+use crate::process::{daemon, netns};
 
 /// This machine's cluster membership, as stored in its data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -48,6 +48,8 @@ pub(crate) fn beside(main: SocketAddr, own: SocketAddr) -> SocketAddr {
 impl LocalMembership {
     /// Loads the membership from a data directory. Returns `None` if the machine has not joined a cluster.
     pub(crate) fn load(data_dir: &DataDir) -> Outcome<Option<Self>> {
+        daemon::refuse_foreign(data_dir)
+            .map_err(|error| Failure::io("examine the node in", &data_dir.path, &error))?;
         Self::read(&data_dir.path)
     }
 
