@@ -1,12 +1,13 @@
 //! Reads the details of one job from the files in its directory.
 
-use crate::output::{first_lines, last_lines};
+use crate::output::{JobOutput, first_lines};
+use crate::service::Service;
 use crate::source::{MountAccess, bytes};
 use kos_core::job::spec::{self, Array, Spec};
 use kos_view::status::StatusFields;
 use std::io;
 
-/// The maximum number of bytes read from each of a job's status and output files.
+/// The maximum number of bytes read from each of a job's status files.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 /// The maximum size of a job specification.
 const SPEC_BYTES_MAX: u64 = 1 << 20;
@@ -23,8 +24,8 @@ pub(crate) struct JobDetails {
     /// kosfs ignores.
     pub(crate) why: Vec<String>,
     pub(crate) metrics: StatusFields,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+    pub(crate) stdout: JobOutput,
+    pub(crate) stderr: JobOutput,
     pub(crate) spec: String,
     /// The parsed job specification, or `None` if it cannot be read or parsed.
     pub(crate) parsed_spec: Option<Spec>,
@@ -38,8 +39,7 @@ pub(crate) struct JobDetails {
     pub(crate) placements: Vec<(String, String)>,
     /// The tasks that have been restarted at least once. The list may be truncated.
     pub(crate) restarted: Vec<TaskRow>,
-    /// The address at which the job accepts connections, if it is a service.
-    pub(crate) address: Option<String>,
+    pub(crate) service: Option<Service>,
     pub(crate) results: ResultFiles,
 }
 
@@ -72,10 +72,7 @@ impl JobDetails {
         // Treat the job's other files as empty if they cannot be read, because the job can be removed
         // concurrently.
         let text = |file: &str, max| source.read_head(&path(file), max).unwrap_or_default();
-        let printed = |file: &str| {
-            let end = source.read_tail(&path(file), TEXT_BYTES_MAX);
-            end.map_or_else(|_| String::new(), |(text, is_truncated)| last_lines(&text, is_truncated))
-        };
+        let printed = |file: &str| JobOutput::of(source.open(&path(file)));
         let spec_bytes =
             source.open(&path("spec")).and_then(|spec| bytes(&spec, SPEC_BYTES_MAX)).unwrap_or_default();
         let parsed_spec = spec::parse(&spec_bytes).ok();
@@ -100,7 +97,7 @@ impl JobDetails {
                 || tasks.len() as u64 >= SPEC_BYTES_MAX,
             restarted: all_tasks(&tasks, array).filter(|task| task.attempt > 1).take(LISTED_MAX).collect(),
             placements: placements.map(|task| (task.number.to_string(), task.node)).collect(),
-            address: address_of(source, id),
+            service: Service::of(source, &status),
             results: results(source, id).unwrap_or_default(),
             status,
         })

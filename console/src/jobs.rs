@@ -70,6 +70,11 @@ impl JobFilter {
         }
     }
 
+    /// Removes the spaces around the name and the user, which pasting or a phone's keyboard may add.
+    pub(crate) fn trimmed(self) -> Self {
+        Self { name: self.name.trim().to_owned(), user: self.user.trim().to_owned(), ..self }
+    }
+
     /// Returns a copy of this filter for use by the web pages. If `state` names one of the [`GROUPS`], the
     /// copy lists that group's states instead. For example, `failed` becomes `failed,lost`.
     pub(crate) fn by_group(&self) -> Self {
@@ -200,6 +205,11 @@ pub(crate) fn running(source: &MountAccess, limit: usize) -> io::Result<Vec<Stat
         .collect())
 }
 
+/// Returns the newest jobs in the given states, which are separated by `+`.
+pub(crate) fn newest(source: &MountAccess, states: &str, limit: usize) -> Vec<StatusFields> {
+    search(source, &format!("state={states},max={limit}")).unwrap_or_default()
+}
+
 /// Returns how long recent jobs waited between submission and start, in seconds, shortest wait first. Jobs
 /// that have not started are left out.
 pub(crate) fn queue_times(source: &MountAccess) -> io::Result<Vec<u64>> {
@@ -238,8 +248,31 @@ pub(crate) fn find(source: &MountAccess, filter: &JobFilter) -> io::Result<JobSe
     find_by(source, filter, || JobListing::of(source))
 }
 
-fn query(states: &[&str], uid: Option<u64>, filter: &JobFilter) -> String {
-    let mut query = format!("max={},state={}", ROWS + 1, states.join("+"));
+/// Counts the jobs that match the filter's name and user in each of the [`GROUPS`]. Each count comes with whether
+/// it may be too low. Returns `None` if the jobs cannot be searched.
+pub(crate) fn count_matches(
+    source: &MountAccess,
+    filter: &JobFilter,
+) -> io::Result<Option<Vec<(u64, bool)>>> {
+    let uid = match &*filter.user {
+        "" => None,
+        user => match kos_types::accounts::uid_of(user)? {
+            None => return Ok(Some(vec![(0, false); GROUPS.len()])),
+            known => known.map(u64::from),
+        },
+    };
+    let filter = JobFilter { after: None, ..filter.clone() };
+    let count = |(_, states): &(&str, &[&str])| {
+        let table =
+            source.read_optional(&format!("sched/find/{}", query(states, uid, &filter, FIND_RESULTS_MAX)))?;
+        let found = table.lines().skip(1).count();
+        Some((found as u64, found == FIND_RESULTS_MAX))
+    };
+    Ok(GROUPS.iter().map(count).collect())
+}
+
+fn query(states: &[&str], uid: Option<u64>, filter: &JobFilter, max: usize) -> String {
+    let mut query = format!("max={max},state={}", states.join("+"));
     query.extend(uid.map(|uid| format!(",uid={uid}")));
     query.extend(filter.after.map(|after| format!(",after={after}")));
     if !filter.name.is_empty() {
@@ -286,7 +319,7 @@ fn find_by(
     if filter.state == PRIVATE {
         return find_private(source, before, matches);
     }
-    if let Some(jobs) = search(source, &query(&states, uid, filter)) {
+    if let Some(jobs) = search(source, &query(&states, uid, filter, ROWS + 1)) {
         return Ok(JobSearchPage::page(jobs));
     }
     let table = table()?;

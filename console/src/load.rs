@@ -1,6 +1,7 @@
 //! Ranks the users, jobs and machines by the filesystem load that they cause, from `sys/load`.
 
 use crate::amount::{Bar, count, counted, size};
+use crate::pages::truncated;
 use crate::source::MountAccess;
 use kos_types::accounts::show_user;
 use kos_types::calls::LOAD;
@@ -35,6 +36,13 @@ fn weight(row: &StatusFields) -> u64 {
     row.count("calls_per_second").saturating_mul(CALL_BYTES).saturating_add(bytes)
 }
 
+/// Returns a space and the name of the job in a row of `sys/load`, or nothing if the name is not available.
+fn job_name(source: &MountAccess, id: u64, row: &StatusFields) -> String {
+    let status = source.read(&format!("jobs/{id}/status")).map(|text| StatusFields::parse(&text));
+    let status = status.ok().filter(|status| status.count("uid") == row.count("uid"));
+    status.map(|status| format!(" {}", truncated(&status.display("name"), 40))).unwrap_or_default()
+}
+
 /// Returns the rankings that are not empty.
 pub(crate) fn rankings(source: &MountAccess) -> Vec<Ranking> {
     let mut rows = source.rows(LOAD);
@@ -46,7 +54,7 @@ pub(crate) fn rankings(source: &MountAccess) -> Vec<Ranking> {
         let (job, user) =
             (row.0.get("job").and_then(serde_json::Value::as_u64), || show_user(&row.display("uid")));
         let name = match job {
-            Some(id) => format!("{id} ({})", user()),
+            Some(id) => format!("{id}{} ({})", job_name(source, id, row), user()),
             None if row.display("kind") == "user" => user(),
             None => row.display("host"),
         };

@@ -31,6 +31,7 @@ mod output;
 mod pages;
 mod request;
 mod response;
+mod service;
 mod source;
 mod top;
 

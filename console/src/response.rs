@@ -90,6 +90,15 @@ impl HttpError {
         }
     }
 
+    /// Like [`Self::for_object`], for an attempt to read a job or its files.
+    pub(crate) fn for_reading(what: &str, cause: io::Error) -> Self {
+        let error = Self::for_object(what, cause);
+        if error.status == StatusCode::FORBIDDEN {
+            return Self { text: format!("You cannot read {what}, because it is private."), ..error };
+        }
+        error
+    }
+
     /// Renders the error as JSON for API clients.
     pub(crate) fn json(&self) -> HttpResponse {
         let hint = if self.command.is_empty() { String::new() } else { format!("Run `{}`.", self.command) };

@@ -119,11 +119,6 @@ impl MountAccess {
     pub(crate) fn read_head(&self, file: &str, max: u64) -> io::Result<String> {
         Ok(String::from_utf8_lossy(&bytes(&self.open(file)?, max)?).into_owned())
     }
-
-    /// Reads the last `max` bytes of a file as text, and returns whether earlier bytes were skipped.
-    pub(crate) fn read_tail(&self, file: &str, max: u64) -> io::Result<(String, bool)> {
-        read_tail(&self.open(file)?, max)
-    }
 }
 
 /// Reads the last `max` bytes of an open file as text, and returns whether earlier bytes were skipped.

@@ -87,7 +87,7 @@ impl Job {
     pub(super) fn of(source: &MountAccess, id: u64) -> HttpResult<Self> {
         let text = |file: &str| {
             let text = source.read_head(&format!("jobs/{id}/{file}"), TEXT_BYTES_MAX);
-            text.map_err(|why| HttpError::for_object(&format!("job {id}"), why))
+            text.map_err(|why| HttpError::for_reading(&format!("job {id}"), why))
         };
         let status = StatusFields::parse(&text("status")?);
         Ok(Self {
@@ -105,7 +105,7 @@ pub(super) fn output(source: &MountAccess, id: u64, file: &str, from: u64) -> Ht
     if !["stdout", "stderr"].contains(&file) {
         return Err(HttpError::not_found("Unknown output stream. Use stdout or stderr."));
     }
-    let at = |why| HttpError::for_object(&format!("job {id}"), why);
+    let at = |why| HttpError::for_reading(&format!("the output of job {id}"), why);
     let mut file = source.open(&format!("jobs/{id}/{file}")).map_err(at)?;
     let end = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(from.min(end)))?;

@@ -2,6 +2,7 @@
 //! attributes and doc comments.
 
 use super::app::{AppState, HttpCaller};
+use super::params::{PathResult, QueryResult, path_params, query_params};
 use super::server::{CONNECTION_LIFETIME, REQUEST_TIMEOUT};
 use crate::api::{self, ApiQuery, ListingParams, OffsetParams, PrivacyParams, Submission};
 use crate::events::EventBatch;
@@ -11,8 +12,6 @@ use crate::request::ConsoleRequest;
 use crate::response::{Error, HttpError, HttpResponse, HttpResult};
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -57,18 +56,6 @@ pub(super) fn router() -> Router<AppState> {
         .route("/api/events", get(events))
         .route("/api/audit", get(audit))
         .route("/metrics", get(metrics))
-}
-
-/// The parsed query string of a URL, or the parse error.
-type QueryResult<T> = Result<Query<T>, QueryRejection>;
-type PathResult<T> = Result<Path<T>, PathRejection>;
-
-fn query_params<T>(query: QueryResult<T>) -> HttpResult<T> {
-    query.map(|query| query.0).map_err(|why| HttpError::bad_request(why.body_text()))
-}
-
-fn path_params<T>(path: PathResult<T>) -> HttpResult<T> {
-    path.map(|path| path.0).map_err(|_no| HttpError::not_found("Invalid job ID. A job ID is a number."))
 }
 
 /// Handles a successfully parsed request, or returns the parse error as JSON.

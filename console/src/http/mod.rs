@@ -18,6 +18,7 @@ mod app;
 pub(crate) mod discovery;
 mod guard;
 mod listen;
+mod params;
 mod routes;
 mod server;
 mod tls;

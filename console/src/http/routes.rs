@@ -3,14 +3,15 @@
 use super::api_routes;
 use super::app::{AppState, HttpCaller};
 use super::guard::{RequestGuard, guard};
+use super::params::{PathResult, QueryResult, path_params, query_params};
 use crate::job_action::JobAction;
 use crate::jobs::JobFilter;
 use crate::pages::search::SearchParams;
 use crate::pages::{self, PageRequest};
 use crate::request::ConsoleRequest;
-use crate::response::HttpError;
+use crate::response::{HttpError, HttpResult};
 use axum::Router;
-use axum::extract::{Path, Query};
+use axum::extract::Path;
 use axum::http::Uri;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::middleware::from_fn_with_state;
@@ -76,28 +77,30 @@ fn page(page: PageRequest) -> MethodRouter<AppState> {
     get(move |caller: HttpCaller| async move { caller.handle(ConsoleRequest::Page(page)).await })
 }
 
-async fn jobs(caller: HttpCaller, Query(filter): Query<JobFilter>) -> Response {
-    caller.handle(ConsoleRequest::Page(PageRequest::Jobs(filter))).await
-}
-
-async fn job(caller: HttpCaller, Path(id): Path<String>) -> Response {
-    match id.parse() {
-        Ok(id) => {
-            let samples = caller.app.history.samples(id);
-            caller.handle(ConsoleRequest::Page(PageRequest::Job(id, samples))).await
-        }
-        Err(_) => {
-            caller.respond(pages::error_page(&HttpError::not_found("Invalid job ID. A job ID is a number.")))
-        }
+/// Handles a successfully parsed request, or shows the error as a page.
+async fn handle_parsed(caller: &HttpCaller, request: HttpResult<PageRequest>) -> Response {
+    match request {
+        Ok(page) => caller.handle(ConsoleRequest::Page(page)).await,
+        Err(why) => caller.respond(pages::error_page(&why)),
     }
 }
 
-async fn search(caller: HttpCaller, Path(id): Path<u64>, Query(wanted): Query<SearchParams>) -> Response {
-    caller.handle(ConsoleRequest::Page(PageRequest::Search(id, wanted))).await
+async fn jobs(caller: HttpCaller, filter: QueryResult<JobFilter>) -> Response {
+    handle_parsed(&caller, query_params(filter).map(PageRequest::Jobs)).await
 }
 
-async fn button_action(caller: HttpCaller, Path((id, verb)): Path<(u64, String)>, uri: Uri) -> Response {
-    match JobAction::from_verb(&verb, id) {
+async fn job(caller: HttpCaller, id: PathResult<u64>) -> Response {
+    handle_parsed(&caller, path_params(id).map(|id| PageRequest::Job(id, caller.app.history.samples(id))))
+        .await
+}
+
+async fn search(caller: HttpCaller, id: PathResult<u64>, wanted: QueryResult<SearchParams>) -> Response {
+    handle_parsed(&caller, path_params(id).and_then(|id| Ok(PageRequest::Search(id, query_params(wanted)?))))
+        .await
+}
+
+async fn button_action(caller: HttpCaller, path: PathResult<(u64, String)>, uri: Uri) -> Response {
+    match path.ok().and_then(|Path((id, verb))| JobAction::from_verb(&verb, id)) {
         Some(change) => caller.handle(ConsoleRequest::ButtonAction(change)).await,
         None => not_found(caller, uri).await,
     }
@@ -109,8 +112,8 @@ struct NodesParams {
     from: usize,
 }
 
-async fn nodes(caller: HttpCaller, Query(NodesParams { from }): Query<NodesParams>) -> Response {
-    caller.handle(ConsoleRequest::Page(PageRequest::Nodes(from))).await
+async fn nodes(caller: HttpCaller, params: QueryResult<NodesParams>) -> Response {
+    handle_parsed(&caller, query_params(params).map(|params| PageRequest::Nodes(params.from))).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -118,8 +121,8 @@ struct LoginParams {
     key: Option<String>,
 }
 
-async fn login(caller: HttpCaller, Query(LoginParams { key }): Query<LoginParams>) -> Response {
-    let Some(key) = key else {
+async fn login(caller: HttpCaller, params: QueryResult<LoginParams>) -> Response {
+    let Some(key) = params.ok().and_then(|params| params.0.key) else {
         let more =
             "The command prints a URL that works once. The browser that opens the URL gets your permissions."
                 .to_owned();

@@ -10,7 +10,9 @@ use crate::job_action::operator_commands;
 use crate::job_history::{UsageSample, combined};
 use crate::jobs::{now, since, time};
 use crate::metrics::Chart;
+use crate::output::JobOutput;
 use crate::response::{HttpError, HttpResult};
+use crate::service::Service;
 use crate::source::MountAccess;
 use askama::Template;
 use kos_types::accounts::show_user;
@@ -42,13 +44,14 @@ pub(crate) struct JobPage {
     /// A message that explains why the page shows this user no buttons to control the job. Empty if the user
     /// may control the job.
     pub(crate) may_not: String,
-    /// The address at which the job accepts connections, if it is a service.
-    pub(crate) address: Option<String>,
+    pub(crate) service: Option<Service>,
+    /// The explanation that replaces the output if the viewer may not read it.
+    pub(crate) private: Option<String>,
     /// The page section that shows where the job runs, as `(heading, rows)`. Each row has a node and the
     /// ranks or service instances on that node.
     pub(crate) places: Option<(&'static str, Vec<(String, String)>)>,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+    pub(crate) stdout: JobOutput,
+    pub(crate) stderr: JobOutput,
     pub(crate) spec: String,
     /// The progress bar and task counts of a job that has several tasks.
     pub(crate) tasks: Option<(Bar, String)>,
@@ -83,7 +86,7 @@ impl JobPage {
     pub(crate) fn of(source: &MountAccess, id: u64, history: &[UsageSample]) -> HttpResult<Self> {
         let cluster = ClusterStatus::of(source)?;
         let job =
-            JobDetails::of(source, id).map_err(|why| HttpError::for_object(&format!("job {id}"), why))?;
+            JobDetails::of(source, id).map_err(|why| HttpError::for_reading(&format!("job {id}"), why))?;
         let (status, state) = (&job.status, job.status.display("state"));
         let (name, (sign, class)) = (truncated(&status.display("name"), NAME_MAX), sign(&state));
         let (tasks, results) = (status.count("tasks"), &job.results);
@@ -106,8 +109,9 @@ impl JobPage {
             commands: commands(status, &state, source),
             may_not: may_not(status, source),
             places: places(&job),
-            tasks: (tasks > 1 && job.address.is_none()).then(|| (bar(status), tasks_text(status))),
-            used: current_usage(&running, job.address.is_some())
+            private: private(&job),
+            tasks: (tasks > 1 && job.service.is_none()).then(|| (bar(status), tasks_text(status))),
+            used: current_usage(&running, job.service.is_some())
                 .into_iter()
                 .chain(used(&job))
                 .chain(filesystem)
@@ -130,7 +134,7 @@ impl JobPage {
                 .into_iter()
                 .map(|task| TaskRow { reason: truncated(&task.reason, 200), ..task })
                 .collect(),
-            address: job.address,
+            service: job.service,
         })
     }
 }
@@ -211,8 +215,19 @@ fn timeline(job: &JobDetails, state: &str) -> String {
             let exit = exit.map(|exit| format!(" with exit status {exit}")).unwrap_or_default();
             format!("{state}{exit}{at} after {ran}{}, submitted by {user}", ago("ended"))
         }
+        // The status does not record when a job was suspended or queued again.
+        _ if state == "suspended" || time(status, "started").is_some() => {
+            format!("{state}, submitted by {user}{}", ago("submitted"))
+        }
         _ => format!("{state} for {ran}, submitted by {user}"),
     }
+}
+
+fn private(job: &JobDetails) -> Option<String> {
+    (job.stdout == JobOutput::Private && job.stderr == JobOutput::Private).then(|| {
+        let owner = show_user(&job.status.display("uid"));
+        format!("Its output, job file and results belong to {owner}, who has not shared them with you.")
+    })
 }
 
 /// Returns the actions that apply in `state`. The ownership check here only selects which buttons to show;
@@ -275,7 +290,7 @@ fn places(job: &JobDetails) -> Option<(&'static str, Vec<(String, String)>)> {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     job.placements.iter().for_each(|(task, node)| nodes.entry(node).or_default().push(task));
     let (heading, noun) =
-        if job.address.is_some() { ("Running replicas", "replica") } else { ("Running ranks", "rank") };
+        if job.service.is_some() { ("Running replicas", "replica") } else { ("Running ranks", "rank") };
     let line = |(node, tasks): (&&str, &Vec<&str>)| {
         let numbers = truncated(&tasks.join(", #"), 4 * LISTED_NODES_MAX);
         ((*node).to_owned(), format!("{} (#{numbers})", counted(tasks.len() as u64, noun)))

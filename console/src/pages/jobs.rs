@@ -4,7 +4,9 @@ use super::{PageFrame, truncated};
 use crate::amount::{Bar, count, counted};
 use crate::cluster::ClusterStatus;
 use crate::job::address_of;
-use crate::jobs::{GROUPS, JobCounts, JobFilter, PRIVATE, find, is_unschedulable};
+use crate::jobs::{
+    GROUPS, JobCounts, JobFilter, PRIVATE, count_matches, find, is_unschedulable, since, time,
+};
 use crate::metrics::integer;
 use crate::source::MountAccess;
 use askama::Template;
@@ -55,6 +57,8 @@ pub(crate) struct JobRow {
     pub(crate) bar: Option<Bar>,
     pub(crate) progress: String,
     pub(crate) time: String,
+    /// The time since the job's submission.
+    pub(crate) age: String,
     pub(crate) never: bool,
     pub(crate) why: String,
 }
@@ -78,6 +82,7 @@ impl JobRow {
                 String::new()
             },
             time: format_span(job.seconds(SystemTime::now())),
+            age: format_span(time(job, "submitted").map_or(0, since)),
             never: is_unschedulable(job),
             why: truncated(&joined([why(job, &state), restart_note(job)]), WHY_MAX),
             state,
@@ -159,17 +164,27 @@ fn href(wanted: &JobFilter, state: &str, after: Option<u64>) -> String {
 
 impl JobsPage {
     pub(crate) fn of(source: &MountAccess, wanted: JobFilter) -> io::Result<Self> {
+        let wanted = wanted.trimmed();
         let (cluster, counts) = (ClusterStatus::of(source)?, JobCounts::of(source)?);
         let found = find(source, &wanted.by_group())?;
-        let more = if counts.is_truncated { "+" } else { "" };
-        let chip = |view: &'static str, word, number: Option<u64>| FilterChip {
+        let numbers = if wanted.name.is_empty() && wanted.user.is_empty() {
+            Some(counts.views.map(|number| (number, counts.is_truncated)).to_vec())
+        } else {
+            count_matches(source, &wanted)?
+        };
+        let total =
+            numbers.iter().flatten().copied().reduce(|one, other| (one.0 + other.0, one.1 || other.1));
+        let chip = |view: &'static str, word, number: Option<(u64, bool)>| FilterChip {
             href: href(&wanted, view, None),
             word,
-            number: number.map(|number| count(number) + more).unwrap_or_default(),
+            number: number
+                .map(|(number, has_more)| count(number) + if has_more { "+" } else { "" })
+                .unwrap_or_default(),
             is_on: wanted.state == view,
         };
-        let views = GROUPS.iter().zip(["Running", "Queued", "Failed", "Cancelled", "Done"]).zip(counts.views);
-        let views = views.map(|(((view, _), word), number)| chip(view, word, Some(number)));
+        let views = GROUPS.iter().zip(["Running", "Queued", "Failed", "Cancelled", "Done"]).enumerate();
+        let views =
+            views.map(|(nth, ((view, _), word))| chip(view, word, numbers.as_ref().map(|all| all[nth])));
         let private = source.uid.map(|_| chip(PRIVATE, "Private", None));
         let mut rows: Vec<_> = found.jobs.iter().map(JobRow::new).collect();
         add_running_details(source, &mut rows);
@@ -184,11 +199,7 @@ impl JobsPage {
             sentence: sentence(counts.views[0], counts.views[1]),
             never: counts.unschedulable(),
             reasons: reasons(&counts),
-            chips: [chip("", "All", Some(counts.views.iter().sum()))]
-                .into_iter()
-                .chain(views)
-                .chain(private)
-                .collect(),
+            chips: [chip("", "All", total)].into_iter().chain(views).chain(private).collect(),
             rows,
             after: found.next,
             next: found.next.map(|after| href(&wanted, &wanted.state, Some(after))),

@@ -145,7 +145,7 @@ fn rebuild(metrics: &MetricSamples) -> Option<(String, Bar)> {
 }
 
 /// Truncates untrusted text to `max` characters, and replaces control characters so that it fits on one line.
-fn truncated(text: &str, max: usize) -> String {
+pub(crate) fn truncated(text: &str, max: usize) -> String {
     let text = text.replace(char::is_control, " ");
     match text.char_indices().nth(max) {
         None => text,

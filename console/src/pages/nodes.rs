@@ -101,10 +101,7 @@ impl NodesPage {
                 }),
                 memory: of(machine.memory),
                 tier: of(machine.tier),
-                disks: of(node
-                    .bytes_total
-                    .zip(node.bytes_free)
-                    .map(|(total, free)| (total.saturating_sub(free), total))),
+                disks: of(disk_usage(source, node)),
                 maintenance: maintenance(source, node, &cluster)?,
                 runs: jobs,
                 more,
@@ -130,6 +127,24 @@ impl NodesPage {
             gpus_more,
         })
     }
+}
+
+/// Returns the used and total bytes of a node's disks. `sys/status` has these only for a member of a cluster.
+fn disk_usage(source: &MountAccess, node: &crate::cluster::NodeSummary) -> ByteUsage {
+    let of_devices = || {
+        let dirs = KeyValues::parse_paragraphs(&source.read_node_file(&node.name(), "disks"));
+        // Several directories may share a device.
+        let devices: BTreeMap<_, _> = dirs
+            .iter()
+            .filter_map(|dir| {
+                Some((dir.get("device"), dir.number("bytes_total").zip(dir.number("bytes_free"))?))
+            })
+            .collect();
+        devices.into_values().reduce(|one, other| (one.0 + other.0, one.1 + other.1))
+    };
+    let (total, free) =
+        node.bytes_total.zip(node.bytes_free).or_else(|| node.is_reachable().then(of_devices)?)?;
+    Some((total.saturating_sub(free), total))
 }
 
 fn node_details(node: &crate::cluster::NodeSummary, cluster: &ClusterStatus) -> String {

@@ -5,10 +5,10 @@ use super::{PageFrame, rebuild, remarks, truncated};
 use crate::amount::{Bar, count, counted, size};
 use crate::cluster::{ClusterStatus, KeyValues, MachineResources};
 use crate::events;
-use crate::job::address_of;
-use crate::jobs::{JobCounts, running, since, waiting};
+use crate::jobs::{JobCounts, since, waiting};
 use crate::load::{self, Ranking};
 use crate::metrics::{Chart, MetricSamples, integer};
+use crate::service::{self, Service};
 use crate::source::MountAccess;
 use askama::Template;
 use kos_view::status::{StatusFields, format_span};
@@ -17,8 +17,6 @@ use std::io;
 
 const EVENTS_MAX: usize = 8;
 const WAITING_MAX: usize = 8;
-/// To find services for the overview, the page examines at most this many running jobs, oldest first.
-const SERVICE_CANDIDATES_MAX: usize = 64;
 const SERVICES_MAX: usize = 8;
 /// The number of points in the SVG chart that is shown without JavaScript.
 const STEPS: usize = 120;
@@ -77,6 +75,7 @@ pub(crate) struct ServiceRow {
     pub(crate) address: String,
     /// A sentence that says how many of the service's instances are healthy.
     pub(crate) how: String,
+    pub(crate) is_serving: bool,
 }
 
 #[derive(Debug)]
@@ -122,8 +121,8 @@ impl OverviewPage {
                 kos_types::calls::LOAD,
             );
         }
-        if services.len() == SERVICES_MAX || jobs.running() > SERVICE_CANDIDATES_MAX {
-            frame.notes.push("More services may be running. The Jobs page lists them.".to_owned());
+        if services.len() == SERVICES_MAX || jobs.running().max(jobs.queued()) > service::CANDIDATES_MAX {
+            frame.notes.push("There may be more services. The Jobs page lists them.".to_owned());
         }
         Ok(Self {
             frame,
@@ -161,18 +160,14 @@ pub(super) fn path(chart: &Chart) -> String {
 }
 
 fn services(source: &MountAccess) -> io::Result<Vec<ServiceRow>> {
-    let service = |job: &StatusFields| {
-        let id = job.count("id");
-        let address = address_of(source, id)?;
-        let why = source.read(&format!("jobs/{id}/why")).ok()?;
-        Some(ServiceRow {
-            id,
-            name: truncated(&job.display("name"), 40),
-            address,
-            how: truncated(why.lines().nth(1).unwrap_or_default(), 80),
-        })
+    let row = |(job, service): (StatusFields, Service)| ServiceRow {
+        id: job.count("id"),
+        name: truncated(&job.display("name"), 40),
+        how: truncated(&service.health, 80),
+        is_serving: service.is_serving,
+        address: service.address,
     };
-    Ok(running(source, SERVICE_CANDIDATES_MAX)?.iter().filter_map(service).take(SERVICES_MAX).collect())
+    Ok(service::all(source)?.into_iter().take(SERVICES_MAX).map(row).collect())
 }
 
 /// Describes how many bytes of the memory tier (the RAM that stores file data) are pinned, and how many were

@@ -3,7 +3,7 @@
 
 use super::PageFrame;
 use crate::cluster::ClusterStatus;
-use crate::output::visible_text;
+use crate::output::{printed_bytes, visible_text};
 use crate::response::{HttpError, HttpResult};
 use crate::source::MountAccess;
 use askama::Template;
@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const TEXT_BYTES_MAX: usize = 200;
 /// A line that is longer than this is searched in pieces.
 const PIECE_BYTES_MAX: usize = 64 << 10;
+/// The maximum overlap of two pieces, including escape sequences.
+const OVERLAP_BYTES_MAX: usize = 8 << 10;
 /// The number of bytes shown on each side of a match.
 const CONTEXT_BYTES: usize = 160;
 /// A request stops when its results reach this size.
@@ -50,7 +52,8 @@ struct SearchResults {
 }
 
 impl SearchPage {
-    pub(super) fn of(source: &MountAccess, id: u64, wanted: SearchParams) -> HttpResult<Self> {
+    pub(super) fn of(source: &MountAccess, id: u64, mut wanted: SearchParams) -> HttpResult<Self> {
+        wanted.text = wanted.text.trim().to_owned();
         if !["stdout", "stderr"].contains(&wanted.stream.as_str()) {
             return Err(HttpError::bad_request("Unknown output stream. Use stdout or stderr."));
         }
@@ -62,22 +65,25 @@ impl SearchPage {
         let frame = PageFrame::new(source, &ClusterStatus::of(source)?, "/jobs", format!("Search job {id}"));
         let file = source
             .open(&format!("jobs/{id}/{}", wanted.stream))
-            .map_err(|why| HttpError::for_object(&format!("the output of job {id}"), why))?;
+            .map_err(|why| HttpError::for_reading(&format!("the output of job {id}"), why))?;
         let found = search(file, &wanted, SEARCH_TIME_MAX)?;
         Ok(Self { frame, id, wanted, found })
     }
 }
 
-/// Finds the lines that contain the text, which must not be empty. Ignores the case of ASCII letters.
+/// Finds the lines that contain the text, which must not be empty. Ignores terminal escape sequences and the case of
+/// ASCII letters.
 fn search(mut file: impl Read + Seek, wanted: &SearchParams, limit: Duration) -> io::Result<SearchResults> {
     let (began, needle) = (Instant::now(), wanted.text.to_ascii_lowercase());
     let (mut from, mut lines) = (wanted.from.min(file.seek(SeekFrom::End(0))?), wanted.lines);
     file.seek(SeekFrom::Start(from))?;
     let mut reader = BufReader::with_capacity(1 << 20, file);
-    let (mut found, mut piece) = (SearchResults::default(), Vec::new());
+    let (mut found, mut piece, mut printed) = (SearchResults::default(), Vec::new(), Vec::new());
     loop {
         reader.by_ref().take(PIECE_BYTES_MAX as u64).read_until(b'\n', &mut piece)?;
-        let text = String::from_utf8_lossy(&piece);
+        printed.clear();
+        printed.extend(printed_bytes(&piece).map(|(_, byte)| byte));
+        let text = String::from_utf8_lossy(&printed);
         if let Some(at) = text.to_ascii_lowercase().find(needle.as_str()) {
             found.text += &format!("{}: {}\n", lines.saturating_add(1), excerpt(&text, at, needle.len()));
         }
@@ -86,7 +92,13 @@ fn search(mut file: impl Read + Seek, wanted: &SearchParams, limit: Duration) ->
         }
         // Keep the end of an incomplete line, because a match may begin there.
         let is_complete = piece.ends_with(b"\n");
-        let searched = piece.len().saturating_sub(if is_complete { 0 } else { needle.len() - 1 });
+        let searched = if is_complete {
+            piece.len()
+        } else {
+            let last_done =
+                printed.len().checked_sub(needle.len()).and_then(|nth| printed_bytes(&piece).nth(nth));
+            last_done.map_or(0, |(at, _)| at + 1).max(piece.len().saturating_sub(OVERLAP_BYTES_MAX))
+        };
         piece.drain(..searched);
         from += searched as u64;
         lines = lines.saturating_add(u64::from(is_complete));
@@ -127,6 +139,15 @@ mod tests {
         let pages = all_pages(&"other\nLOSS\n".repeat(2000), Duration::MAX);
         assert_eq!((pages.len(), pages.concat()), (3, expected));
         assert_eq!(all_pages("", Duration::MAX), [""]);
+    }
+
+    #[test]
+    fn colour_codes_inside_a_match_are_ignored() {
+        for before in (PIECE_BYTES_MAX - 20..=PIECE_BYTES_MAX).chain([0]) {
+            let log = format!("{}l\u{1b}[1;31mos\u{1b}[0ms = 3\n", "x".repeat(before));
+            assert_eq!(all_pages(&log, Duration::MAX).concat().matches("loss").count(), 1, "{before}");
+        }
+        assert_eq!(all_pages("\u{1b}]0;loss\u{7}\n", Duration::MAX), [""]);
     }
 
     #[test]

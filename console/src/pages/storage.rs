@@ -56,23 +56,37 @@ pub(crate) struct LimitedUsage {
     pub(crate) name: String,
     pub(crate) used: u64,
     pub(crate) most: Option<u64>,
+    /// The used inodes and their limit, if there is a limit.
+    inodes: Option<(u64, u64)>,
 }
 
 impl LimitedUsage {
+    /// Returns the usage and the limit of the resource that is closest to its limit.
+    fn tightest(&self) -> Option<(u64, u64)> {
+        self.most
+            .map(|most| (self.used, most))
+            .into_iter()
+            .chain(self.inodes)
+            .max_by_key(|&of| thousandths(of))
+    }
+
     pub(crate) fn bar(&self) -> Option<Bar> {
-        self.most.map(|most| Bar::used(self.used, most))
+        self.tightest().map(|(used, most)| Bar::used(used, most))
     }
 
     pub(crate) fn text(&self) -> String {
-        match self.most {
-            Some(most) => format!("{} of {}", size(self.used), size(most)),
-            None => size(self.used),
-        }
+        let limit = self.most.map(|most| format!(" of {}", size(most)));
+        let inodes = self.inodes.map(|(used, most)| format!(", {} of {} inodes", count(used), count(most)));
+        size(self.used) + &limit.unwrap_or_default() + &inodes.unwrap_or_default()
     }
 
     fn thousandths(&self) -> u64 {
-        self.most.map_or(0, |most| self.used.saturating_mul(1000) / most.max(1))
+        self.tightest().map_or(0, thousandths)
     }
+}
+
+fn thousandths((used, most): (u64, u64)) -> u64 {
+    used.saturating_mul(1000) / most.max(1)
 }
 
 /// One row of the disk table, which describes one data directory of a node.
@@ -270,6 +284,7 @@ fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 5])> {
             name: truncated(&row.display("path"), 80),
             used: row.count("bytes"),
             most: integer(row, "bytes_max"),
+            inodes: None,
         };
         let limit = integer(row, "inodes_max").map(|limit| format!(" of {}", count(limit)));
         let inodes = count(row.count("inodes")) + &limit.unwrap_or_default();
@@ -312,7 +327,7 @@ fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<LimitedUsa
             *sum = (sum.0 + used, sum.1 + most);
         }
     }
-    let share = |(name, (used, most))| LimitedUsage { name, used, most: Some(most) };
+    let share = |(name, (used, most))| LimitedUsage { name, used, most: Some(most), inodes: None };
     let mut shares: Vec<_> = all.into_iter().map(share).filter(|share| share.used > 0).collect();
     shares.sort_by_key(|share| std::cmp::Reverse(share.thousandths()));
     shares
@@ -366,18 +381,19 @@ fn data_dir_of(shard_dir: &str) -> String {
 }
 
 /// Parses the usage of users and directory trees from `sys/usage`, fullest quota first. The lines have the
-/// form `user N bytes N inodes N` or `tree PATH …`, and include `bytes_max N` if there is a limit.
+/// form `user N bytes N inodes N` or `tree PATH …`, and include `bytes_max N` and `inodes_max N` if there are limits.
 fn quotas(text: &str) -> Vec<LimitedUsage> {
     let quota = |line: &str| {
         let (kind, rest) = line.split_once(' ').filter(|(kind, _)| ["user", "tree"].contains(kind))?;
         // Split at the last occurrence, because a path may itself contain the word `bytes`.
         let (name, numbers) = rest.rsplit_once(" bytes ")?;
         let words: Vec<_> = numbers.split(' ').collect();
-        let most = words.windows(2).find(|pair| pair[0] == "bytes_max").and_then(|pair| pair[1].parse().ok());
+        let value = |key: &str| words.windows(2).find(|pair| pair[0] == key)?[1].parse::<u64>().ok();
+        let (most, inodes) = (value("bytes_max"), value("inodes").zip(value("inodes_max")));
         let decoded = serde_json::from_str::<String>(name).ok();
         let name = decoded.as_deref().unwrap_or(name);
         let name = if kind == "user" { &show_user(name) } else { name };
-        Some(LimitedUsage { name: truncated(name, 80), used: words.first()?.parse().ok()?, most })
+        Some(LimitedUsage { name: truncated(name, 80), used: words.first()?.parse().ok()?, most, inodes })
     };
     let mut quotas: Vec<_> = text.lines().filter_map(quota).collect();
     quotas.sort_by_key(|quota| std::cmp::Reverse((quota.thousandths(), quota.used)));
@@ -393,7 +409,17 @@ mod tests {
         let text = "bytes_total 9\nuser 0 bytes 5 inodes 1\ntree /mem/a bytes b bytes 90 inodes 2 bytes_max 100 inodes_max 5\n";
         let quotas = quotas(text);
         let rows: Vec<_> = quotas.iter().map(|quota| (&*quota.name, quota.text())).collect();
-        assert_eq!(rows, [("/mem/a bytes b", "90 B of 100 B".to_owned()), ("root", "5 B".to_owned())]);
+        assert_eq!(
+            rows,
+            [("/mem/a bytes b", "90 B of 100 B, 2 of 5 inodes".to_owned()), ("root", "5 B".to_owned())]
+        );
+    }
+
+    #[test]
+    fn user_at_the_inode_limit_is_listed_first() {
+        let quotas =
+            quotas("tree /a bytes 90 inodes 2 bytes_max 100\nuser 0 bytes 5 inodes 7 inodes_max 7\n");
+        assert_eq!((quotas[0].text(), quotas[0].tightest()), ("5 B, 7 of 7 inodes".to_owned(), Some((7, 7))));
     }
 
     #[test]

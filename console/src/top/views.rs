@@ -4,6 +4,7 @@ use super::text::TextRow;
 use crate::amount::Bar;
 use crate::jobs::JobFilter;
 use crate::metrics::Chart;
+use crate::output::JobOutput;
 use crate::pages::PageFrame;
 use crate::pages::job::{JobPage, OfferedAction};
 use crate::pages::jobs::{self, JobsPage};
@@ -12,6 +13,7 @@ use crate::pages::overview::OverviewPage;
 use crate::pages::sched::SchedPage;
 use crate::pages::storage::StoragePage;
 use crate::response::HttpResult;
+use crate::service::Service;
 use crate::source::MountAccess;
 
 /// Charts are omitted in terminals with fewer columns than this.
@@ -297,9 +299,8 @@ fn job(page: JobPage) -> ViewContent {
         TextRow::of(&page.name, "head").and(format!("  (job {})", page.id), "soft"),
     );
     content.rows.push(TextRow::of(format!("{} ", page.sign), page.class).and(&page.timeline, ""));
-    content.add_lines(page.why.iter().chain(
-        &page.address.as_ref().map(|address| format!("The service accepts connections at {address}.")),
-    ));
+    content
+        .add_lines(page.why.iter().chain(&page.service.as_ref().map(Service::sentence)).chain(&page.private));
     let troubled = page.troubled.iter().map(|task| {
         TextRow::of(format!("Task #{}: {} on {} {}", task.number, task.state, task.node, task.reason), "")
     });
@@ -313,7 +314,12 @@ fn job(page: JobPage) -> ViewContent {
     if let Some((head, nodes)) = &page.places {
         content.add_section(head, nodes.iter().map(|(node, numbers)| cells([node], 14).and(numbers, "")));
     }
-    for (head, text) in [("Standard error", &page.stderr), ("Standard output", &page.stdout)] {
+    for (head, output) in [("Standard error", &page.stderr), ("Standard output", &page.stdout)] {
+        let text = match output {
+            JobOutput::Lines { text, .. } => text,
+            JobOutput::Unreadable(error) => &format!("Cannot read this file: {error}."),
+            JobOutput::Empty | JobOutput::Private => continue,
+        };
         let lines = text.lines().skip(text.lines().count().saturating_sub(OUTPUT_LINES_MAX));
         content.add_section(head, lines.map(|line| TextRow::of(line, "")));
     }

@@ -1,5 +1,8 @@
 //! Tests that use the console's pages in a real browser.
 
+mod details;
+mod updates;
+
 use std::process::Command;
 
 use kos_tests::send_signal;

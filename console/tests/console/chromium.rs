@@ -22,6 +22,8 @@ pub(crate) struct Chromium {
     count: u64,
     /// The messages of the JavaScript dialogs that pages opened. Every dialog is accepted automatically.
     pub(crate) dialogs: VecDeque<String>,
+    /// How long each dialog stays open.
+    pub(crate) dialog_delay: Duration,
     /// JavaScript exceptions and Content Security Policy violations.
     pub(crate) faults: Vec<String>,
 }
@@ -50,6 +52,7 @@ impl Chromium {
             session: Value::Null,
             count: 0,
             dialogs: VecDeque::new(),
+            dialog_delay: Duration::ZERO,
             faults: Vec::new(),
         };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].take();
@@ -88,6 +91,7 @@ impl Chromium {
                 None if message["id"] == id => return message,
                 Some("Page.javascriptDialogOpening") => {
                     self.dialogs.push_back(params["message"].as_str().unwrap_or_default().to_owned());
+                    std::thread::sleep(self.dialog_delay);
                     self.send("Page.handleJavaScriptDialog", json!({ "accept": true }));
                 }
                 Some("Runtime.exceptionThrown") => self.faults.push(params.to_string()),
@@ -120,6 +124,10 @@ impl Chromium {
         self.wait_until(&format!("document.body.innerText.includes({})", json!(words)));
     }
 
+    pub(crate) fn text(&mut self) -> String {
+        self.evaluate("document.body.innerText").as_str().expect("the page's text").to_owned()
+    }
+
     pub(crate) fn open(&mut self, address: &str) {
         self.evaluate("window.isOld = true");
         self.call("Page.navigate", json!({ "url": address }));
@@ -142,6 +150,7 @@ impl Chromium {
             json!(words)
         );
         self.wait_until(&it);
+        self.evaluate(&format!("{it}.scrollIntoView({{ block: 'center' }})"));
         let middle =
             format!("(box => [box.x + box.width / 2, box.y + box.height / 2])({it}.getBoundingClientRect())");
         let at = self.evaluate(&middle);
