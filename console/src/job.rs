@@ -27,7 +27,7 @@ pub(crate) struct JobDetails {
     pub(crate) stdout: JobOutput,
     pub(crate) stderr: JobOutput,
     pub(crate) spec: String,
-    /// The parsed job specification, or `None` if it cannot be read or parsed.
+    /// The parsed job specification. It has only the public fields if the viewer may not read the job file.
     pub(crate) parsed_spec: Option<Spec>,
     pub(crate) nodes: Vec<String>,
     /// The tasks that failed or await a retry, up to a limit.
@@ -75,7 +75,7 @@ impl JobDetails {
         let printed = |file: &str| JobOutput::of(source.open(&path(file)));
         let spec_bytes =
             source.open(&path("spec")).and_then(|spec| bytes(&spec, SPEC_BYTES_MAX)).unwrap_or_default();
-        let parsed_spec = spec::parse(&spec_bytes).ok();
+        let parsed_spec = spec::parse(&spec_bytes).ok().or_else(|| public_spec(source, id));
         let tasks = text("tasks", SPEC_BYTES_MAX);
         let array = parsed_spec.as_ref().map(|parsed_spec| parsed_spec.array.clone());
         let array = array.as_ref();
@@ -102,6 +102,13 @@ impl JobDetails {
             status,
         })
     }
+}
+
+/// Returns the fields of a job's specification that every user may see.
+fn public_spec(source: &MountAccess, id: u64) -> Option<Spec> {
+    let (dir, mut text) = (source.dir(&format!("jobs/{id}")).ok()?, vec![0; TEXT_BYTES_MAX as usize]);
+    let len = rustix::fs::fgetxattr(&dir.0, kos_types::JOB_SUMMARY_XATTR, &mut text[..]).ok()?;
+    Some(spec::from_summary(&String::from_utf8_lossy(&text[..len])))
 }
 
 /// Returns the address at which a job accepts connections, if it is a service.

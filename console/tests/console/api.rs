@@ -26,9 +26,17 @@ fn jobs_are_submitted_followed_and_removed() {
     assert_eq!(json!([job["name"], job["exit"], job["user"]]), json!(["sum", 3, "ann"]));
     let spec: Value = serde_json::from_str(&node.sh("ann", "cat jobs/1/spec")).expect("json");
     assert_eq!(json!([spec["type"], spec["priority"], spec["mem"]]), json!(["DATA_PROCESSING", 7, "64M"]));
-    assert_eq!(curl(&[], "/api/jobs/1/stdout").body, "1 <é>\n");
-    assert_eq!(curl(&[], "/api/jobs/1/stdout?from=2").body, "<é>\n");
-    assert_eq!(curl(&[], "/api/jobs/1/stdout?from=18446744073709551615").assert_status(200).body, "");
+    curl(&[], "/api/jobs/1/stdout")
+        .assert_status(403)
+        .assert_contains("private")
+        .assert_contains("kos login");
+    curl_as(&node.token("bob"), &[], "/api/jobs/1/stdout").assert_status(403);
+    assert_eq!(curl_as(&token, &[], "/api/jobs/1/stdout").body, "1 <é>\n");
+    assert_eq!(curl_as(&token, &[], "/api/jobs/1/stdout?from=2").body, "<é>\n");
+    assert_eq!(
+        curl_as(&token, &[], "/api/jobs/1/stdout?from=18446744073709551615").assert_status(200).body,
+        ""
+    );
 
     for (job, why) in [
         (json!({ "command": "true", "colour": "red" }), "colour"),

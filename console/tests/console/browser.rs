@@ -1,6 +1,7 @@
 //! Tests that use the console's pages in a real browser.
 
 mod details;
+mod privacy;
 mod updates;
 
 use std::process::Command;

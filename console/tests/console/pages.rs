@@ -97,11 +97,12 @@ fn pages_show_only_public_data_and_escape_text() {
     let nasty = "<script>alert(1)<b title=\"x\">&'";
     let failed = console.submit_job(
         nasty,
-        "#!/bin/sh\nprintf '\\033[31m<img src=x onerror=y>\\033[0m & so on\\n'; echo '</pre><i>' >&2; exit 7\n",
+        "#!/bin/sh\n#KOS --readers=all\nprintf '\\033[31m<img src=x onerror=y>\\033[0m & so on\\n'; echo '</pre><i>' >&2; exit 7\n",
     );
     let array = console.submit_job("sweep", "#!/bin/sh\n#KOS --array=6-8\n[ \"$KOS_TASK\" != 7 ]\n");
     let never = console.submit_job("giant", "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
-    let result = console.submit_job("result", "#!/bin/sh\necho words > \"$KOS_RESULT/<u>.txt\"\n");
+    let result =
+        console.submit_job("result", "#!/bin/sh\n#KOS --readers=all\necho words > \"$KOS_RESULT/<u>.txt\"\n");
     let private = console.node.mount().join("mem/private");
     fs::write(&private, "#!/bin/sh\necho secret words\n").expect("writes");
     fs::set_permissions(&private, Permissions::from_mode(0o700)).expect("chmod");
