@@ -209,10 +209,7 @@ impl MetadataServer {
         // unfinished submissions valid.
         let has_mounts =
             elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
-        state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
-        while kos_core::job::has_unchecked_jobs(&*state.db)? {
-            state.propose(Op::WorkOffBacklog)?;
-        }
+        Self::open_jobs(&state, options.resumes || has_mounts)?;
         state.update_memory_shares();
         if let Some(index) = unassessed {
             state.stripes.record_assessment(|| state.stripes.assess_all(&index).map(|()| true))?;
@@ -251,6 +248,15 @@ impl MetadataServer {
             }
         }
         Ok(unnamed)
+    }
+
+    /// Recovers the unfinished jobs, and makes private the files of jobs that an earlier release has created.
+    fn open_jobs(state: &NodeState, resumes: bool) -> Result<()> {
+        state.propose(Op::Job(JobOp::Open { resumes }))?;
+        while kos_core::job::has_unchecked_jobs(&*state.db)? {
+            state.propose(Op::WorkOffBacklog)?;
+        }
+        Ok(())
     }
 
     /// Fails the jobs that have crashed a daemon, before anything parses their job files again.
