@@ -86,6 +86,8 @@ class Cluster:
         self.control("machines", len(MEMBERS))
         for machine in MEMBERS:
             shutil.copy(HERE / "probe.py", self.tree(machine) / "srv")
+            # The data directory is open to all users at first, as a disk's mount point is.
+            self.run(machine, "install -d -m 755 /var/lib/kosfs")
         options = f"--tier-ram {memory_tier_mib}M --cpus {cpus} --web off"
         # The daemons must not inherit the host's credentials or proxy settings.
         environment = f"env -i {ENVIRONMENT} CLUSTER={self.directory}".split()
