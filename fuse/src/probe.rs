@@ -167,7 +167,20 @@ fn wait_until(mut probe: MountProbe, mut is_overdue: impl FnMut() -> bool) -> io
 /// output.
 #[must_use]
 pub fn outcome(dir: &Path, fsync: bool) -> ProbeOutcome {
-    conclude(dir, if fsync { open_root(dir).and_then(rustix::fs::fsync) } else { Ok(()) })
+    conclude(dir, if fsync { sync_mount(dir) } else { Ok(()) })
+}
+
+fn sync_mount(dir: &Path) -> rustix::io::Result<()> {
+    match open_root(dir) {
+        Err(Errno::PERM | Errno::ACCESS) => {
+            match rustix::fs::setxattr(dir, kos_types::xattr::SYNC, b"", rustix::fs::XattrFlags::empty()) {
+                // A read-only mount has nothing to sync.
+                Err(Errno::ROFS) => Ok(()),
+                synced => synced,
+            }
+        }
+        root => rustix::fs::fsync(root?),
+    }
 }
 
 /// Performs the probe of [`flush`], like [`outcome`]. An fsync of `sys` flushes the mount as one of its root does.

@@ -80,6 +80,9 @@ pub const DIRTY: &[u8] = b"user.kos.dirty";
 /// Read-only. Lists the names of an inode's own [settings](is_setting), one per line. Like listxattr(2), reading an
 /// attribute in this namespace needs no permission on the inode.
 pub const SETTINGS: &str = "system.kos.settings";
+/// Setting this attribute on any inode syncs the whole mount. Only root can open the root directory of a mount that
+/// shows a subtree, and Linux checks no permission for the namespace `system`.
+pub const SYNC: &str = "system.kos.sync";
 /// Marks a directory in a cache from whose tree a file was evicted. Only the leader sets it.
 pub const INCOMPLETE: &[u8] = b"user.kos.incomplete";
 /// Marks an upstream directory that was closed to other users because it uses credentials. Only the leader sets it.

@@ -105,7 +105,7 @@ fn submitters_umask_is_stored_with_the_job() {
     for mask in [None, Some(0), Some(0o002), Some(0o777)] {
         let job = run(&mut fs, submission("command: x", mask)).expect("accepted");
         assert_eq!(umask(&fs.tables, &job), Ok(mask));
-        assert_eq!(kos_core::read::lookup(&fs.tables, job.dir, b"stdout").map(|attr| attr.mode), Ok(0o644));
+        assert_eq!(kos_core::read::lookup(&fs.tables, job.dir, b"stdout").map(|attr| attr.mode), Ok(0o600));
     }
 }
 

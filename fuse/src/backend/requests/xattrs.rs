@@ -32,6 +32,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         context: RequestContext,
         reply: impl ReplyFn<()>,
     ) {
+        if name == xattr::SYNC.as_bytes() {
+            return self.fsyncdir(control::MOUNT_ROOT, context, reply);
+        }
         if node == control::MOUNT_ROOT && name == CONFINE {
             return reply(map_errno(self.fs.confine((context.uid(), context.caller.pid), value)));
         }
