@@ -153,5 +153,5 @@ say "kosfs is still mounted at $mount. Next steps:"
 say "  List and copy files:  ls -l $demo && cp -a ANY_DIRECTORY $mount/mem/"
 say "  Run a job:            cp YOUR_SCRIPT $mount/jobs/ && cat $mount/jobs/by-name/YOUR_SCRIPT/wait (see docs/guides/jobs.md)"
 web=$({ "$kos" status --mount "$mount" || true; } | sed -n 's/^web  *//p')
-[ -z "$web" ] || say "  Watch kosfs:          run kos top, or open $web in a browser; to make changes there, run kos login (see docs/guides/console.md)"
+[ -z "$web" ] || say "  Watch kosfs:          run kos top, or open $web in a browser; to see your jobs' output or make changes there, run kos login (see docs/guides/console.md)"
 say "  Stop kosfs:           make stop (your data is kept, and make run starts kosfs again)"

@@ -1,6 +1,6 @@
 """Controls whether the faulted machine holds a lock that other machines want.
 
-A mount that loses any lock discards all its buffered data. The oracle can therefore require that a silent mount loses
+A mount that loses a lock discards the holder's buffered data. The oracle can therefore require that a silent mount loses
 nothing only if the mount held no shared lock. The runner and the workloads communicate through the machine's /tmp.
 """
 

@@ -26,14 +26,14 @@ pub(crate) struct NearArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct History {
-    /// File or directory under /kos/mem
+    /// File or directory under /kos/mem, /kos/home, /kos/jobs or /kos/kernels
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// Original path under /kos/mem. If PATH is /kos/mem itself, the command restores only the files and directories that are missing
+    /// Original path under /kos/mem, /kos/home, /kos/jobs or /kos/kernels. If PATH is one of these directories itself, the command restores only the files and directories that are missing
     #[arg(value_name = "PATH")]
     pub(crate) path: PathBuf,
     /// Snapshot to restore from, as listed by `kos history` [default: the newest snapshot that contains PATH]

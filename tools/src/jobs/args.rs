@@ -35,7 +35,7 @@ pub(crate) enum Command {
     Logs(Logs),
     /// Print the directories of jobs
     ///
-    /// If jobs of several users have the name that you give, the command prefers your own job.
+    /// A name selects only your own jobs.
     Path(Jobs),
     /// Wait for jobs to finish
     ///

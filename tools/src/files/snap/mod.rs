@@ -51,7 +51,7 @@ pub(crate) struct Snap {
 
 #[derive(Debug, clap::Subcommand)]
 enum SnapCommand {
-    /// Take a snapshot of /kos/mem and print its name
+    /// Take a snapshot of the files, homes, jobs and kernels, and print its name
     ///
     /// A snapshot is a read-only view under /kos/snap/NAME. It shares data with the live files and stays until you
     /// delete it.
@@ -70,7 +70,7 @@ enum SnapCommand {
     /// Afterwards the directory has the same contents as the snapshot. If the transfer is interrupted, the command
     /// prints the `kos snap send --resume` command that continues it.
     Receive(Receive),
-    /// Keep a copy of /kos/mem at another site up to date
+    /// Keep a copy of the files, homes, jobs and kernels at another site up to date
     ///
     /// At each interval, the command takes a snapshot and sends the changes to the other site. It then takes a snapshot
     /// there, and deletes the older snapshots that it created at both sites. The command runs until you stop it, or
