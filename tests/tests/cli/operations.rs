@@ -78,7 +78,7 @@ fn load_is_counted_by_user_job_and_machine() {
         until [ "$(written job 4321)" = 20 ]; do sleep 0.1; done
         echo $(written user 4321) $(written user 4322) $(written job 4322) $(written machine)
         grep -c '^kos_job_written_bytes_total{job_id="1",uid="4321"} 20' ../../sys/metrics
-        kos top | grep -A 1 'Load by job' | grep -c '^1 (4321)'"#;
+        kos top | grep -A 1 'Load by job' | grep -c '^1 sh (4321)'"#;
     assert_eq!(with_users(&env, script, 0), "20 3 23\n1\n1\n");
 }
 

@@ -155,7 +155,7 @@ fn restore_from_snapshot_preserves_contents_and_attributes() {
     for (args, why) in [
         (vec!["restore", &*text, "--from", "friday"], "it does not exist; run `kos history"),
         (vec!["history", &*word(&env.mem("never"))], "no snapshot contains"),
-        (vec!["history", "/etc/passwd"], "only the mem directory of a full kosfs mount"),
+        (vec!["history", "/etc/passwd"], "only mem, home, jobs and kernels in a full kosfs mount"),
     ] {
         let output = env.kos_verbatim(&args, 1);
         assert!(output.contains(why), "{output}");
