@@ -159,7 +159,8 @@ def plain_name_is_pulled_only_with_a_default_registry(s: Scenario) -> None:
     container = {"name": "app", "image": f"{image.name}:1", "command": VERSION.split(), "env": [login]}
     spec = {"backoffLimit": 0, "template": {"spec": {"restartPolicy": "Never", "containers": [container]}}}
     s.write("job.json", json.dumps({"apiVersion": "batch/v1", "kind": "Job", "spec": spec}))
-    equal(s.output(s.track(s.run("kos submit job.json 2>/dev/null"))), s.run(VERSION))
+    refusal = s.fails("kos submit job.json")
+    assert f"{image.name}:1" in refusal, refusal
     equal(image.relay.reply_sizes, [])
     s.set_policy(f'registry = "{image.relay.address}"')
     equal(s.output(s.track(s.run("kos submit job.json 2>/dev/null"))), "first")
