@@ -102,6 +102,7 @@ fn assert_users_get_true_answers(up: &[&str]) {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!(problems(&env, "4321"), problems(&env, "0"));
+    env.kos(&["down"], 0);
 }
 
 #[test]
