@@ -17,7 +17,7 @@ pub(crate) struct InPlaceUpdate {
 
 impl InPlaceUpdate {
     /// Fails if an earlier attempt has begun to modify `file`. Returns `None` outside a kernel job.
-    /// A script that runs a kernel may well create the file anew in each attempt.
+    /// A script that runs a kernel may well recreate the file in each attempt.
     pub(crate) fn check(file: &str) -> Result<Option<Self>, KernelError> {
         let job = env::var_os("KOS_RESULT").zip(env::var_os("KOS_ATTEMPT"));
         let Some((result, attempt)) = job.filter(|_| env::var_os("KOS_DEVICE").is_some()) else {

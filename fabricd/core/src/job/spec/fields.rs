@@ -45,7 +45,7 @@ pub struct Spec {
     pub env: Vec<(String, String)>,
     /// The file mode creation mask. It defaults to the submitter's.
     pub umask: Option<u32>,
-    /// Who may read the job's specification, output and directories.
+    /// The users who may read the job's specification, output and directories.
     pub readers: Readers,
     /// How long the job's GPUs may be unused before the job ends.
     pub idle_secs: Option<u64>,
