@@ -1,7 +1,8 @@
 """Controls whether the faulted machine holds a lock that other machines want.
 
-A mount that loses a lock discards the holder's buffered data. The oracle can therefore require that a silent mount loses
-nothing only if the mount held no shared lock. The runner and the workloads communicate through the machine's /tmp.
+A mount that loses a lock discards the holder's buffered data. The oracle can therefore require that a silent mount
+loses nothing only if the mount held no shared lock. The runner and the workloads communicate through the machine's
+/tmp.
 """
 
 import contextlib
