@@ -4,22 +4,23 @@
 //! thus outlive its caller, and must own all of its buffers.
 //!
 //! A disk is *stalled* while a request has timed out and has not completed yet. Callers send no new requests
-//! to a stalled disk.
+//! to a stalled disk. A request does not time out while the disk is busy with other work (`device_activity`).
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::mem;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::sizing::Sizing;
 use kos_types::{Error, Kind, Result, scaled_timeout};
 
+use crate::device_activity::DeviceActivity;
 use crate::latency::{DiskLatency, DiskLatencyRecorder};
-pub use crate::limits::{DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT};
-use crate::limits::{QUEUE_DEPTH_MAX, SLOW_THRESHOLD, SYNCERS};
+pub use crate::limits::{BUSY_WAIT_MAX, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT};
+use crate::limits::{QUEUE_DEPTH_MAX, SAMPLE_PERIOD, SLOW_THRESHOLD, SYNCERS};
 use crate::lock;
 
 type IoTask = Box<dyn FnOnce() + Send>;
@@ -64,6 +65,7 @@ struct StallTracker {
     count: AtomicU64,
     /// When the current stall began, or `None` if the disk is responsive.
     since: Mutex<Option<Instant>>,
+    activity: DeviceActivity,
 }
 
 impl StallTracker {
@@ -106,6 +108,11 @@ impl DiskQueues {
         }
     }
 
+    /// Names the disk by the `st_dev` of a file on it. Without that, timeouts expire even while the disk is working.
+    pub fn set_device(&self, device: u64) {
+        self.stall.activity.set_device(device);
+    }
+
     /// Returns the number of times that the disk has stalled.
     #[must_use]
     pub fn stall_count(&self) -> u64 {
@@ -145,10 +152,10 @@ impl DiskQueues {
     /// `limit`.
     pub fn check_inline_io(&self, limit: Duration) {
         let began = self.inline_io.load(Ordering::Relaxed);
-        if began == 0
-            || began == TIMED_OUT
-            || since_start().saturating_sub(began) < scaled_timeout(limit).as_millis() as u64
-        {
+        if began == 0 || began == TIMED_OUT {
+            return;
+        }
+        if !self.stall.activity.is_overdue(*START + Duration::from_millis(began - 1) + scaled_timeout(limit)) {
             return;
         }
         // Record the timeout while holding the lock. The I/O may complete at any moment, and the timeout must
@@ -176,10 +183,11 @@ fn stalled_error() -> Error {
     Error::new(Kind::TimedOut, "the disk does not answer")
 }
 
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+
 /// Returns monotonic milliseconds since the first call. The result is never 0, so that 0 can mean "none".
 fn since_start() -> u64 {
-    static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
-    START.get_or_init(Instant::now).elapsed().as_millis() as u64 + 1
+    START.elapsed().as_millis() as u64 + 1
 }
 
 /// A bounded queue for one kind of disk request, with threads that are started on demand.
@@ -342,18 +350,28 @@ impl<T> PendingIo<T> {
         matches!(*lock(&self.slot.result), IoOutcome::Ready(_))
     }
 
-    /// Waits for the result until the deadline `until`.
+    /// Whether [`Self::wait`] would give up now. Call this every few seconds, so that it sees whether the disk works.
+    #[must_use]
+    pub fn is_overdue(&self, until: Instant) -> bool {
+        self.stall.activity.is_overdue(until)
+    }
+
+    /// Waits for the result until the deadline `until`, and up to [`BUSY_WAIT_MAX`] longer while the disk is working.
     ///
     /// # Errors
     /// `TimedOut`. The disk then counts as stalled until the request completes.
     pub fn wait(self, until: Instant) -> Result<T> {
-        let left = until.saturating_duration_since(Instant::now());
-        let awaited = |result: &mut IoOutcome<T>| matches!(result, IoOutcome::Pending);
-        let (mut result, _) = self
-            .slot
-            .completed
-            .wait_timeout_while(lock(&self.slot.result), left, awaited)
-            .unwrap_or_else(PoisonError::into_inner);
+        let is_pending = |result: &mut IoOutcome<T>| matches!(result, IoOutcome::Pending);
+        let period = scaled_timeout(SAMPLE_PERIOD);
+        let mut pause = until.saturating_duration_since(Instant::now()).min(period);
+        let mut result = loop {
+            let waited = self.slot.completed.wait_timeout_while(lock(&self.slot.result), pause, is_pending);
+            let (mut result, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            if !is_pending(&mut result) || self.is_overdue(until) {
+                break result;
+            }
+            pause = until.checked_duration_since(Instant::now()).map_or(period, |left| left.min(period));
+        };
         match mem::replace(&mut *result, IoOutcome::Abandoned) {
             IoOutcome::Ready(result) => Ok(result),
             IoOutcome::Pending | IoOutcome::Abandoned => {
@@ -396,6 +414,20 @@ mod tests {
         }
         assert!(lock(&queues.writes.shared.state).threads <= Sizing::local().disk_writers);
         assert_eq!((queues.check(), queues.stall_count(), queues.stalled_since()), (Ok(()), 0, None));
+    }
+
+    #[test]
+    fn request_outlasts_its_timeout_while_the_disk_works() {
+        let (queues, counters) = (DiskQueues::new("0"), tempfile::NamedTempFile::new().expect("a file"));
+        std::fs::write(&counters, "0 0 0 0 0 0 9000").expect("writes");
+        queues.stall.activity.set_counters(counters.path().into());
+        let slow = || queues.syncs.submit(|| thread::sleep(10 * SHORT), drop).expect("asks");
+        assert_eq!((slow().wait_for(SHORT), queues.stall_count()), (Ok(()), 0));
+        thread::sleep(crate::limits::QUIET_MAX);
+        let (end, hangs) = mpsc::channel::<()>();
+        let hung = queues.syncs.submit(move || hangs.recv().is_ok(), drop).expect("asks");
+        assert_eq!(hung.wait_for(SHORT).map_err(|e| e.kind()), Err(Kind::TimedOut));
+        drop(end);
     }
 
     #[test]

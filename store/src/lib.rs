@@ -21,6 +21,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod buffer_pool;
+mod device_activity;
 pub mod disk_queue;
 pub mod fault;
 mod fd_cache;

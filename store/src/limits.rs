@@ -26,8 +26,18 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for appending or freeing a shard. Both operations can block while the kernel writes back dirty
 /// pages. The value is below Linux's own 30 s timeout for disk commands.
 pub const DISK_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a sync. It allows for a disk that other programs keep busy.
+/// Timeout for a sync.
 pub const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request waits beyond its timeout while the disk is working. The bound covers a disk that hangs only on
+/// some sectors, and leaves time for a retry within a mount's default `timeout`.
+pub const BUSY_WAIT_MAX: Duration = Duration::from_mins(5);
+/// A disk is working if it transfers `STEP_SECTORS` within this time. Together with `SAMPLE_PERIOD`, the time must stay
+/// below the shortest timeout.
+pub(crate) const QUIET_MAX: Duration = Duration::from_secs(3);
+/// 256 KiB, which is more than probes transfer, and less than a hard disk writes in a second of random blocks.
+pub(crate) const STEP_SECTORS: u64 = 512;
+/// The interval at which a waiting request looks at the disk's counters.
+pub(crate) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for listing a shard directory at startup. It allows for a sleeping disk and a large directory.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The disk counts as slow if a request is still running after this time. Data in the page cache is normally

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -166,6 +167,9 @@ impl ClaimedShardDir {
         let Self { dir, queues, claimed } = self;
         let mut retained = Vec::new();
         let opened = claimed.and_then(|LockedDir { dir: dir_file, lock, files }| {
+            if let Some(queues) = &queues {
+                queues.set_device(dir_file.metadata().map_err(|e| Error::io("stat", &e))?.dev());
+            }
             let mut found = SegmentInventory { files, live };
             if retains {
                 retained = found.retain_unlisted(&dir).map_err(|e| Error::io("look for old shards", &e))?;

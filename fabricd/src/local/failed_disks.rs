@@ -120,12 +120,11 @@ impl<O: ShardOwner> DiskMonitor<O> {
         }
         let is_running = || self.probes.values().any(|(probe, _)| !probe.is_ready());
         while is_running() && began.elapsed() < ROUND_TIMEOUT && stop.sleep(POLL) {}
-        let now = Instant::now();
-        for (_, (probe, _)) in
-            self.probes.extract_if(.., |_, (probe, until)| probe.is_ready() || now >= *until)
+        for (_, (probe, until)) in
+            self.probes.extract_if(.., |_, (probe, until)| probe.is_ready() || probe.is_overdue(*until))
         {
             // The timeout marks the disk as stalled, and `hung_disks` reports that.
-            _ = probe.wait(now);
+            _ = probe.wait(until);
         }
     }
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 use kos_core::id_counters::UNSYNCED_MAX;
 use kos_core::{Changes, MetadataRead, keys};
 use kos_replication::LeaderHandle;
-use kos_store::disk_queue::{DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, DiskQueues};
+use kos_store::disk_queue::{BUSY_WAIT_MAX, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, DiskQueues};
 use kos_store::{ShardDirStatus, fault};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Kind, Result, detection_time, lock};
@@ -247,6 +247,8 @@ impl MetadataStore {
     /// Call this periodically, because it also detects stalled writes. A write that runs on its caller's
     /// thread (`WriteThread::Caller`) has no timeout of its own.
     pub(crate) fn status(&self) -> ShardDirStatus {
+        // A mirror on another disk may have become the primary.
+        self.queues.set_device(self.inner.primary().device);
         self.queues.check_inline_io(DISK_WRITE_TIMEOUT);
         let (silent_since, silences) = (self.queues.stalled_since(), self.queues.stall_count());
         ShardDirStatus {
@@ -359,7 +361,10 @@ impl MetadataStore {
             return Ok(());
         }
         let synced = match &self.inner.leader {
-            Some(leader) => leader.await_replication(true, DISK_SYNC_TIMEOUT).map_err(|e| primary.examine(e)),
+            // If only some disks hang, the in-sync set or the leader changes, which ends the wait.
+            Some(leader) => leader
+                .await_replication(true, DISK_SYNC_TIMEOUT + BUSY_WAIT_MAX)
+                .map_err(|e| primary.examine(e)),
             None => self.sync_with_mirrors(&primary, permit),
         };
         match synced {

@@ -1,6 +1,8 @@
 //! Keeps a mount with its own cluster after two parts of a cluster were recovered separately. Both parts accept
 //! the mount's certificate, but the same inode numbers and stripe IDs mean different things in each.
 
+use std::time::Instant;
+
 use kos_types::lock;
 
 use super::session_state::KnownCluster;
@@ -25,11 +27,10 @@ impl Client {
             return Ok(());
         }
         let request = encode(&MountRequest::ClusterIds).map_err(ConnectError::Permanent)?;
-        let response = round_trip(stream, &request, b"", &mut Attachments::default()).map_err(
-            |(TransportError::Unsent(e) | TransportError::Unanswered(e))| {
+        let response = round_trip(stream, &request, b"", &mut Attachments::default(), Instant::now())
+            .map_err(|(TransportError::Unsent(e) | TransportError::Unanswered(e))| {
                 ConnectError::Temporary(e.to_string())
-            },
-        )?;
+            })?;
         let mut known = lock(&self.lineage);
         let ids: Vec<u64> = match response {
             Ok(MountResponse::Bytes(ids)) => decode(&ids).map_err(ConnectError::Permanent)?,

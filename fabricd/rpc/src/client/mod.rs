@@ -418,7 +418,7 @@ impl Client {
             message.truncate(request_len);
             let trailer = self.trailer(connection, out);
             message.extend(encode(&trailer)?);
-            match round_trip(stream, &message, data, out) {
+            match round_trip(stream, &message, data, out, until) {
                 Ok(response) => {
                     lent.return_to_pool();
                     return from_wire(response);
@@ -458,23 +458,27 @@ impl Client {
     }
 }
 
-/// Sends one request on `stream` and reads its response.
+/// Sends one request on `stream` and reads its response. A slow leader has time until `until`, and at least the
+/// socket's read timeout. If the leader becomes unreachable, [`Client::leader_unreachable`] ends the wait.
 fn round_trip(
     stream: &Stream,
     message: &[u8],
     data: &[u8],
     out: &mut Attachments<'_>,
+    until: Instant,
 ) -> std::result::Result<MountOutcome, TransportError> {
     frame::send(stream, message, data).map_err(TransportError::Unsent)?;
     let mut response = Vec::new();
     out.file = None;
-    let mut timeouts = 1;
+    let (sent, mut timeouts) = (Instant::now(), 1);
+    let is_awaited = || Instant::now() < until && !kos_types::caller::is_abandoned(sent.elapsed());
     let header = loop {
         match stream.receive_file(&mut response, &mut out.file) {
             Ok(Some(header)) => break header,
             Ok(None) => return Err(TransportError::Unanswered(ErrorKind::UnexpectedEof.into())),
-            // During an overload, wait several times as long as the socket's read timeout.
-            Err(e) if frame::is_timeout(&e) && timeouts < kos_types::overload_factor() => timeouts += 1,
+            Err(e) if frame::is_timeout(&e) && (timeouts < kos_types::overload_factor() || is_awaited()) => {
+                timeouts += 1;
+            }
             Err(e) => return Err(TransportError::Unanswered(e)),
         }
     };

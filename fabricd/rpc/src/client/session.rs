@@ -71,7 +71,7 @@ impl Client {
         // the middle of a session.
         self.send_version(&connection.stream, connection.term)?;
         let request = encode(&MountRequest::Leases).map_err(ConnectError::Permanent)?;
-        match round_trip(&connection.stream, &request, b"", &mut Attachments::default()) {
+        match round_trip(&connection.stream, &request, b"", &mut Attachments::default(), Instant::now()) {
             Ok(Ok(MountResponse::Done)) => Ok(connection),
             Ok(other) => Err(ConnectError::Permanent(unexpected_lease_response(&other))),
             Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => {
@@ -179,7 +179,7 @@ impl Client {
     /// Sends this client's protocol version.
     fn send_version(&self, stream: &Stream, term: u64) -> std::result::Result<(), ConnectError> {
         let request = encode(&MountRequest::Version(MOUNT_VERSION)).map_err(ConnectError::Permanent)?;
-        match round_trip(stream, &request, b"", &mut Attachments::default()) {
+        match round_trip(stream, &request, b"", &mut Attachments::default(), Instant::now()) {
             Ok(Ok(_)) => {
                 lock(&self.registration).version_term = Some(term);
                 Ok(())
@@ -264,7 +264,7 @@ impl Client {
         };
         for ((ino, access), times) in open_files {
             let request = encode(&MountRequest::Open(ino, access, times)).map_err(|e| e.to_string())?;
-            match round_trip(stream, &request, b"", &mut Attachments::default()) {
+            match round_trip(stream, &request, b"", &mut Attachments::default(), Instant::now()) {
                 // Record the file's current sealed (immutable) version. Since the previous session, the file
                 // may have been made writable, and perhaps sealed again.
                 Ok(Ok(MountResponse::Opened(_, seal))) => {
@@ -288,7 +288,7 @@ impl Client {
         locks.restorations += 1;
         for (ino, held) in locks.all() {
             let request = encode(&MountRequest::RestoreLock(ino, held)).map_err(|e| e.to_string())?;
-            match round_trip(stream, &request, b"", &mut Attachments::default()) {
+            match round_trip(stream, &request, b"", &mut Attachments::default(), Instant::now()) {
                 Ok(Ok(MountResponse::LockOutcome(LockOutcome::Granted))) => {}
                 Ok(refusal) => {
                     drop(locks);

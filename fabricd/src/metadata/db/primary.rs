@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::ops::Deref;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -25,6 +26,8 @@ pub(super) struct Primary {
     handle: DbHandle,
     pub(super) dir: PathBuf,
     pub(super) dir_file: File,
+    /// The `st_dev` of the directory.
+    pub(super) device: u64,
     /// Set once a read has found corruption.
     pub(super) is_damaged: AtomicBool,
     /// Set once the disk of a cluster's leader has failed a probe.
@@ -79,10 +82,13 @@ impl Primary {
     }
 
     fn new(dir: &Path, handle: DbHandle) -> Result<Self> {
+        let failed = |e| Error::io("metadata: directory", &e);
+        let dir_file = File::open(dir).map_err(failed)?;
         Ok(Self {
             handle,
             dir: dir.to_owned(),
-            dir_file: File::open(dir).map_err(|e| Error::io("metadata: directory", &e))?,
+            device: dir_file.metadata().map_err(failed)?.dev(),
+            dir_file,
             is_damaged: AtomicBool::new(false),
             has_failed_disk: AtomicBool::new(false),
             errors: AtomicU64::new(0),
