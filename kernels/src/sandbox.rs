@@ -395,7 +395,7 @@ impl SandboxFactory {
     ) -> i32 {
         let run = || {
             die_with_launcher(&error_writer)?;
-            with_context("oom_score_adj", kos_types::survival::expose_job())?;
+            with_context("niceness or oom_score_adj", kos_types::survival::expose_job())?;
             let local = paths::localize(task, &self.config, &Filesystem::at(&self.config.mount)?)?;
             // Switching to the submitter's filesystem IDs has cleared the parent-death signal.
             die_with_launcher(&error_writer)?;

@@ -1,8 +1,8 @@
 //! Detects CPU overload, so that a slow machine is not mistaken for a failed one.
 //!
-//! During an overload, this module also raises the priority of the daemon's Unix session (see setsid(2)).
-//! Raising only the heartbeat threads' priority is not enough. With autogroup scheduling, Linux first divides
-//! the CPUs among sessions. A thread's priority therefore counts only within its own session.
+//! During an overload, this module also raises the priority of the daemon's threads, and of its Unix session (see
+//! setsid(2)). With autogroup scheduling, Linux first divides the CPUs among sessions, so a thread's priority counts
+//! only within its own session.
 //!
 //! The raise is only temporary, because it favours all of the daemon's work. Bulk transfers gain as much as
 //! heartbeats.
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use crate::priority::{NICENESS, raise_thread_priority};
+use crate::priority::{NICENESS, adapt_all_threads, raise_thread_priority};
 
 /// Sets how quickly timeouts grow with the CPU load. The number of runnable threads per CPU is divided by
 /// this value. The result is `overload_factor`, the multiplier for failure timeouts.
@@ -51,12 +51,15 @@ fn monitor() -> io::Result<()> {
     let is_cpu = |line: &&str| line.starts_with("cpu") && !line.starts_with("cpu ");
     let cpus = fs::read_to_string("/proc/stat")?.lines().filter(is_cpu).count().max(1);
     let mut load = SmoothedLoad::default();
+    // The parent may have started this process during an overload.
+    adapt_all_threads(false)?;
     loop {
         let runnable =
             runnable_threads(&fs::read_to_string("/proc/loadavg")?).ok_or(io::ErrorKind::InvalidData)?;
         let factor = load.observe(f64::from(runnable) / cpus as f64);
         if (FACTOR.swap(factor, Ordering::Relaxed) > 1) != (factor > 1) {
             set_session_niceness(if factor > 1 { NICENESS } else { 0 });
+            adapt_all_threads(factor > 1)?;
         }
         thread::sleep(SAMPLE_PERIOD);
     }

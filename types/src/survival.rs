@@ -9,6 +9,9 @@ use rustix::mm::{MlockAllFlags, mlockall};
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 /// Linux kills a process with this score only after almost all others.
 const DAEMON_SCORE: i32 = -900;
+/// A job's score exceeds the daemon's by at least this, which stands for a quarter of the machine's memory. With more,
+/// Linux would kill small jobs before a login program that leaks.
+const JOB_MARGIN: i32 = 250;
 const SCORE_MAX: i32 = 1000;
 const CORE_FILTER: &str = "/proc/self/coredump_filter";
 /// Linux's default selection of the memory in a core dump.
@@ -46,14 +49,15 @@ pub fn protect_daemon() {
 
 /// Returns the score of a job. If the daemon could not lower its own score, the job gets a higher one instead.
 fn job_score(daemon: i32) -> i32 {
-    (daemon - DAEMON_SCORE).clamp(0, SCORE_MAX)
+    (daemon + JOB_MARGIN).clamp(0, SCORE_MAX)
 }
 
 /// Removes the protections that a job's first process has inherited.
 ///
 /// # Errors
-/// If the process would stay protected from the out-of-memory killer.
+/// If the process would keep a raised priority, or stay protected from the out-of-memory killer.
 pub fn expose_job() -> io::Result<()> {
+    crate::priority::drop_raised_priority()?;
     // If this fails, the job's core dumps are merely incomplete.
     drop(fs::write(CORE_FILTER, USUAL_CORE_FILTER));
     let inherited = oom_score()?;
@@ -73,6 +77,6 @@ mod tests {
 
     #[test]
     fn job_is_killed_before_the_daemon_and_never_protected() {
-        assert_eq!([-1000, -900, 0, 500].map(super::job_score), [0, 0, 900, 1000]);
+        assert_eq!([-1000, -900, 0, 500].map(super::job_score), [0, 0, 250, 750]);
     }
 }

@@ -54,6 +54,8 @@ pub fn main() -> ExitCode {
         (Some(kos_fuse::notifier::MODE), _) => kos_fuse::notifier::run(),
         (Some("--agent"), _) => {
             kos_types::survival::protect_daemon();
+            // A late heartbeat would cost the agent its jobs. Each job returns to the usual priority.
+            kos_types::raise_thread_priority();
             exit_with(agent::run(agent::Args::parse()))
         }
         (Some("--store"), _) => cluster_node(store::Args::parse()),

@@ -186,6 +186,12 @@ fn jobs_are_killed_and_dumped_before_the_daemon() {
 }
 
 #[test]
+fn jobs_do_not_inherit_the_priority_of_the_agent() {
+    let env = started();
+    assert_eq!(sh(&env, "kos logs $(kos submit --wait -- nice 2>/dev/null)", 0), "0\n");
+}
+
+#[test]
 fn doctor_names_file_owners_without_an_account() {
     let env = started();
     let report = sh(&env, "echo text >file; chown 54321 file; kos doctor || true", 0);
