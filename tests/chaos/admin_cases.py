@@ -14,7 +14,7 @@ from admin_model import Policy
 from admin_oracle import Oracle
 from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, SECOND_SITE, STATE, Failure, wait_until
 from lab import Shape, equal
-from scenarios import prepare_slow_fsync
+from scenarios import preload
 
 SIZE = 1_000_000
 Sequence = Callable[[FileSteps], None]
@@ -127,7 +127,7 @@ def boot_without_second_disk(files: FileSteps) -> None:
 @case(equal(3))
 def machine_fails_during_write(files: FileSteps) -> None:
     site = files.site
-    prepare_slow_fsync(site)
+    preload(site, "slow_sync")
     site.expect(3, "kos upgrade")
     grow(files, 3)
     # The machine receives its shards of the file's only stripe, and loses power while it syncs them.

@@ -32,6 +32,22 @@ for thread in threads: thread.start()
 for thread in threads: thread.join()
 assert not errors, errors[:3]
 """
+# Sends 32 TCP streams to the address in the argument for a minute, or receives them if there is no argument.
+STREAMS = """
+import socket, sys, threading, time
+def send():
+    connection = socket.create_connection((sys.argv[1], 5201))
+    while True: connection.sendall(bytes(1 << 16))
+def receive():
+    connection, _ = server.accept()
+    while connection.recv(1 << 20): pass
+server = None if sys.argv[1:] else socket.create_server(("", 5201))
+time.sleep(0 if server else 2)
+threads = [threading.Thread(target=receive if server else send, daemon=True) for _ in range(32)]
+for thread in threads: thread.start()
+time.sleep(70 if server else 60)
+assert server or all(thread.is_alive() for thread in threads)
+"""
 
 
 def must(machines: Machines, machine: int, command: str) -> str:
@@ -54,7 +70,7 @@ def bystanders(scene: Scene) -> Iterator[None]:
     """Runs an idle job on every machine, and holds a lock on the victim. Neither may suffer from the load."""
     machines, victim, other = scene.machines, scene.victim, scene.others()[0]
     must(machines, victim, f"mkdir {BUSY} && rm -f /tmp/held /tmp/release")
-    submit = "kos submit --restart no --on host=$(hostname) -- sleep 3000"
+    submit = "kos submit --restart no --time 6h --on host=$(hostname) -- sleep 3000"
     jobs = [must(machines, machine, submit) for machine in machines.all]
     are_running = " && ".join(f"grep -x 'state = \"running\"' /kos/jobs/{job}/status" for job in jobs)
     # Earlier load can have left a queue of the workloads' jobs.
@@ -100,21 +116,41 @@ def slow_link(scene: Scene) -> Iterator[None]:
     must(scene.machines, scene.victim, "tc qdisc del dev eth0 root")
 
 
-def limit_disks(machines: Machines, rate: int) -> None:
-    """Limits the bytes per second that each machine's disk writes, or lifts the limit if `rate` is 0.
+@contextlib.contextmanager
+def beside(machines: Machines, commands: dict[int, str]) -> Iterator[None]:
+    """Runs a command on some machines during the block, and waits for them afterwards."""
+    with ThreadPoolExecutor() as pool:
+        running = [pool.submit(machines.on, machine, command, WRITE_LIMIT) for machine, command in commands.items()]
+        yield
+    if failed := [done.stderr for future in running if (done := future.result()).returncode]:
+        raise RuntimeError(f"the foreign load has failed: {failed}")
+
+
+@contextlib.contextmanager
+def slow_disks(machines: Machines) -> Iterator[None]:
+    """Limits the bytes per second that each machine's disk writes.
 
     The machines have no control groups of their own, so their processes are in those of this process.
     """
     lines = Path("/proc/self/cgroup").read_text().splitlines()
     groups = {controller: path for _, controller, path in (line.split(":", 2) for line in lines)}
-    for machine in machines.all:
-        number = Path(f"{machines.root(machine)}{STATE}").stat().st_dev
-        device = f"{os.major(number)}:{os.minor(number)}"
-        if "blkio" in groups:
-            group = Path(f"/sys/fs/cgroup/blkio{groups['blkio']}")
-            (group / "blkio.throttle.write_bps_device").write_text(f"{device} {rate}")
-        else:
-            Path(f"/sys/fs/cgroup{groups['']}/io.max").write_text(f"{device} wbps={rate or 'max'}")
+    devices = [Path(f"{machines.root(machine)}{STATE}").stat().st_dev for machine in machines.all]
+
+    def limit(rate: int) -> None:
+        for number in devices:
+            device = f"{os.major(number)}:{os.minor(number)}"
+            if "blkio" in groups:
+                group = Path(f"/sys/fs/cgroup/blkio{groups['blkio']}")
+                (group / "blkio.throttle.write_bps_device").write_text(f"{device} {rate}")
+            else:
+                Path(f"/sys/fs/cgroup{groups['']}/io.max").write_text(f"{device} wbps={rate or 'max'}")
+
+    try:
+        limit(DISK_BYTES_PER_SECOND)
+        yield
+    finally:
+        # The limit belongs to the loop device, which the host will use again.
+        limit(0)
 
 
 @contextlib.contextmanager
@@ -136,14 +172,43 @@ def busy_threads(scene: Scene) -> None:
         expect(scene, scene.victim, f"cd {BUSY} && python3 -c '{SYNC_THREADS}'", "a thread cannot sync")
 
 
+def busy_streams(scene: Scene) -> None:
+    """Another program takes most of the victim's link."""
+    other, streams = scene.others()[0], f"python3 -c '{STREAMS}'"
+    commands = {other: streams, scene.victim: f"{streams} 10.77.0.{other}"}
+    with bystanders(scene), slow_link(scene), beside(scene.machines, commands):
+        checkpoints(scene, [scene.victim], 12)
+
+
 def busy_disks(scene: Scene) -> None:
-    with bystanders(scene):
-        try:
-            limit_disks(scene.machines, DISK_BYTES_PER_SECOND)
-            checkpoints(scene, scene.machines.all, 25)
-        finally:
-            # The limit belongs to the loop device, which the host will use again.
-            limit_disks(scene.machines, 0)
+    with bystanders(scene), slow_disks(scene.machines):
+        checkpoints(scene, scene.machines.all, 25)
+
+
+def busy_scratch(scene: Scene) -> None:
+    """Another program queues 50 s of writes for the disk of each machine."""
+    copy = f"dd if=/dev/zero of={STATE}/scratch bs=1M count=400 conv=fsync && rm {STATE}/scratch"
+    with bystanders(scene), slow_disks(scene.machines), beside(scene.machines, dict.fromkeys(scene.machines.all, copy)):
+        time.sleep(2)
+        checkpoints(scene, [scene.victim], 2)
+
+
+def busy_decline(scene: Scene) -> None:
+    """While the others write checkpoints, the victim's syncs get slow, then it loses packets, and then it fails."""
+    machines, victim, writers = scene.machines, scene.victim, scene.others()
+    marker = machines.tree(victim) / "var/lib/slow"
+    must(machines, victim, f"mkdir {BUSY}")
+    with slow_disks(machines), ThreadPoolExecutor() as pool:
+        written = pool.submit(checkpoints, scene, writers, 16)
+        marker.touch()
+        time.sleep(random.uniform(2, 8))
+        must(machines, victim, "tc qdisc add dev eth0 root tbf rate 10mbit burst 32k latency 5ms")
+        time.sleep(random.uniform(2, 8))
+        scene.halt(victim)
+        marker.unlink()
+        machines.boot(victim)
+        written.result()
+    must(machines, writers[0], f"rm -r {BUSY}")
 
 
 def busy_syncs(scene: Scene) -> None:
@@ -183,6 +248,12 @@ def split_followers(scene: Scene) -> None:
             scene.audit.violations.append(f"the health is ok although machine {one} cannot hear machine {other}")
 
 
+def wrong_clock(scene: Scene) -> None:
+    """The victim's clock is ahead by more than the time limit of the idle jobs, and is then corrected."""
+    with bystanders(scene):
+        must(scene.machines, scene.victim, "touch /run/clock-ahead && sleep 15 && rm /run/clock-ahead && sleep 5")
+
+
 def flapping(scene: Scene) -> None:
     for _ in range(5):
         scene.machines.run("unplug", scene.victim)
@@ -194,9 +265,13 @@ def flapping(scene: Scene) -> None:
 SCENARIOS: dict[str, Entry] = {
     "busy-link": (Effect.NONE, busy_link),
     "busy-threads": (Effect.NONE, busy_threads),
+    "busy-streams": (Effect.NONE, busy_streams),
     "busy-disks": (Effect.NONE, busy_disks),
+    "busy-scratch": (Effect.NONE, busy_scratch),
+    "busy-decline": (Effect.CRASH, busy_decline),
     "busy-syncs": (Effect.NONE, busy_syncs),
     "small-frames": (Effect.CRASH, small_frames),
     "split-followers": (Effect.NONE, split_followers),
+    "wrong-clock": (Effect.NONE, wrong_clock),
     "flapping": (Effect.SILENCE, flapping),
 }

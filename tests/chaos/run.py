@@ -26,7 +26,7 @@ from history import Fault, Op, history
 from loads import HOME, LOADS, STOP
 from machines import HERE, Machines
 from promises import Check, standstills
-from scenarios import CATALOG, SCENARIOS, prepare_slow_fsync
+from scenarios import CATALOG, SCENARIOS, preload
 from scene import Effect, Scene
 
 SHOWN = 60
@@ -61,8 +61,10 @@ class Run:
         self.machines.run("machines", 0)
         for machine in self.machines.all:
             self.machines.boot(machine)
-        if {"slow-fsync", "busy-syncs"} & set(faults):
-            prepare_slow_fsync(self.machines)
+        if {"slow-fsync", "busy-syncs", "busy-decline"} & set(faults):
+            preload(self.machines, "slow_sync")
+        if "wrong-clock" in faults:
+            preload(self.machines, "wrong_clock")
         if self.machines.before:
             # A cluster that this build creates has a cluster version that an earlier release cannot join.
             for machine in self.machines.all:

@@ -109,13 +109,13 @@ def flip_bits(scene: Scene) -> None:
         scene.audit.violations.append(f"rule 4: a flipped bit on machine {leader} causes errors: {done.stderr[-300:]}")
 
 
-def prepare_slow_fsync(machines: Machines) -> None:
-    """Installs the library that delays fsync. It must be in place before kosfs starts."""
-    install = f"cc -shared -fPIC -o /slow.so {HERE}/slow_sync.c && echo /slow.so >/etc/ld.so.preload"
+def preload(machines: Machines, name: str) -> None:
+    """Installs the library `name`.c for all programs. It must be in place before kosfs starts."""
+    install = f"cc -shared -fPIC -o /{name}.so {HERE}/{name}.c && echo /{name}.so >>/etc/ld.so.preload"
     for machine in machines.all:
         done = machines.on(machine, install)
         if done.returncode:
-            raise RuntimeError(f"cannot preload slow_sync.c on machine {machine}: {done.stderr}")
+            raise RuntimeError(f"cannot preload {name}.c on machine {machine}: {done.stderr}")
 
 
 def slow_fsync(scene: Scene) -> None:
