@@ -155,7 +155,8 @@ impl DiskQueues {
         if began == 0 || began == TIMED_OUT {
             return;
         }
-        if !self.stall.activity.is_overdue(*START + Duration::from_millis(began - 1) + scaled_timeout(limit)) {
+        if !self.stall.activity.is_overdue(*START + Duration::from_millis(began - 1) + scaled_timeout(limit))
+        {
             return;
         }
         // Record the timeout while holding the lock. The I/O may complete at any moment, and the timeout must

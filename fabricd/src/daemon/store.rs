@@ -120,8 +120,11 @@ const RESYNC_DELAY: Duration = Duration::from_secs(5);
 /// After this many failed attempts to start the leader's services, an elected machine passes the leadership
 /// to another machine.
 const TAKEOVER_ATTEMPTS: u64 = 3;
-/// How often the main loop checks whether this machine has become the leader or a follower.
-const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the main loop does its periodic work. A change of this machine's role wakes it at once.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval for the first `TAKEOVER_PERIOD` after a change of the role, when programs wait for that work.
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const TAKEOVER_PERIOD: Duration = Duration::from_secs(5);
 
 /// Runs a node of a Raft cluster: the shard store, the metadata replica and, when elected, the leader's
 /// services. `data_dir` is the primary data directory.
@@ -231,9 +234,14 @@ fn role_loop(
         (None::<Leadership>, None::<TermStart>, BTreeSet::new());
     let mut predecessor = Predecessor::new(NodeId(own.id));
     let (started, mut failures) = (Instant::now(), 0_u64);
+    let mut role_changed = started;
     let end = loop {
-        match stop_receiver.recv_timeout(ROLE_POLL_INTERVAL) {
-            Err(RecvTimeoutError::Timeout) => {}
+        let is_recent = role_changed.elapsed() < TAKEOVER_PERIOD;
+        // The replica keeps the channel open, so an error is a timeout.
+        let new_role =
+            roles.recv_timeout(if is_recent { TAKEOVER_POLL_INTERVAL } else { POLL_INTERVAL }).ok();
+        match stop_receiver.try_recv() {
+            Err(mpsc::TryRecvError::Empty) => {}
             // A signal has arrived. The fallback in `unwrap_or` is never used, because the thread that
             // forwards signals keeps the channel open.
             end => break end.unwrap_or(StopReason::Signal),
@@ -256,7 +264,8 @@ fn role_loop(
         {
             kos_types::log!("fabricd: cannot contact the previous leader: {e}; retrying");
         }
-        for role in roles.try_iter() {
+        for role in new_role.into_iter().chain(roles.try_iter()) {
+            role_changed = Instant::now();
             match role {
                 ReplicaRole::Leader { term, terms_elapsed: terms, is_lossy } => {
                     term_start = Some(TermStart {

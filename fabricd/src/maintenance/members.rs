@@ -10,24 +10,23 @@ use crate::committer::NodeState;
 use crate::storage::nodes::{NodeSet, RemoteNode};
 use crate::sync::thread::{Stop, Worker};
 
-/// The interval between checks for a change of the members.
-const PERIOD: Duration = Duration::from_millis(20);
-/// The pause after a failed round.
-const RETRY: Duration = Duration::from_secs(1);
+/// The longest pause between two rounds.
+const PERIOD: Duration = Duration::from_secs(1);
 
 /// Starts the background threads that look after each remote node, and returns the `Worker` that owns them.
 /// `port` is where the leader accepts connections from other
 /// machines.
 pub(crate) fn start(state: &Arc<NodeState>, port: Option<u16>) -> Result<Worker> {
-    let set = state.stripes.pool.nodes().current();
+    let mut set = state.stripes.pool.nodes().current();
     let mut workers = NodeWorkers { state: Arc::clone(state), port, running: Vec::new() };
     workers.adjust_to(&set)?;
     let run = move |stop: &Stop| {
-        while stop.sleep(PERIOD) {
-            let set = workers.state.stripes.pool.nodes().current();
+        let state = Arc::clone(&workers.state);
+        let nodes = state.stripes.pool.nodes();
+        while stop.wait(&nodes.watchers, PERIOD, || nodes.current().version != set.version) {
+            set = nodes.current();
             if let Err(e) = workers.adjust_to(&set) {
-                kos_types::log!("fabricd: cannot apply a change of the members: {e}; retrying in {RETRY:?}");
-                stop.sleep(RETRY);
+                kos_types::log!("fabricd: cannot apply a change of the members: {e}; retrying");
             }
         }
     };

@@ -13,7 +13,7 @@ use crate::storage::cache_coordinator::SentAssignments;
 use crate::storage::nodes::RemoteNode;
 use crate::sync::thread::Worker;
 
-/// Interval between checks for changes to the list of files that a node should cache.
+/// The shortest interval between polls of a node, which combines changes to the list of files that it should cache.
 const PERIOD: Duration = Duration::from_millis(20);
 /// Interval between rounds of the planner.
 const PLANNER_PERIOD: Duration = Duration::from_millis(50);
@@ -96,14 +96,8 @@ pub(crate) fn start_planner(state: Arc<NodeState>) -> Result<Worker> {
 pub(super) fn start_poller(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
     Worker::start("near", move |stop| {
         let nodes = state.stripes.pool.nodes();
-        let (mut sent, mut polled_at) = (SentAssignments::default(), None::<Instant>);
-        let mut failed = false;
-        while stop.sleep(PERIOD) {
-            let is_due = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= STATUS_INTERVAL);
-            if !is_due && !state.sealed_caches.needs_poll(&sent) {
-                continue;
-            }
-            polled_at = Some(Instant::now());
+        let (caches, mut sent, mut failed) = (&state.sealed_caches, SentAssignments::default(), false);
+        while stop.sleep(PERIOD) && stop.wait(&caches.pollers, STATUS_INTERVAL, || caches.needs_poll(&sent)) {
             // Do not tell the node what to cache if it is unreachable, or if another machine may have
             // become the leader.
             if !node.is_reachable() || !state.db.has_lease() {

@@ -18,6 +18,7 @@ use kos_types::{Dirent, Error, FileKind, Ino, Kind, NodeId, Result, Seal, lock};
 
 use super::nodes::{RemoteNode, RemoteNodes};
 use crate::local::sealed_cache::{NodeSealedCache, is_dense};
+use crate::sync::thread::Waiters;
 
 /// Timeout for a node to report the status of its cache.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,6 +56,8 @@ pub(crate) struct CacheCoordinator {
     pub(crate) uses_remote_caches: bool,
     /// A standalone node's own cache. Its methods may be called while `state` is locked.
     pub(crate) local: Option<NodeSealedCache>,
+    /// The threads that wait for [`Self::needs_poll`].
+    pub(crate) pollers: Waiters,
     state: Mutex<CacheCoordinatorState>,
 }
 
@@ -82,12 +85,18 @@ impl CacheCoordinator {
         Self {
             uses_remote_caches,
             local,
+            pollers: Waiters::default(),
             state: Mutex::new(CacheCoordinatorState { table, ..Default::default() }),
         }
     }
 
     fn state(&self) -> MutexGuard<'_, CacheCoordinatorState> {
         lock(&self.state)
+    }
+
+    fn new_version(&self, state: &mut CacheCoordinatorState) {
+        state.version += 1;
+        self.pollers.wake();
     }
 
     /// Returns the information needed to cache a file: its size, and an ID for its current sealed contents.
@@ -110,7 +119,7 @@ impl CacheCoordinator {
         let Some(file) = Self::cacheable_file(tables, ino)? else { return Ok(()) };
         let mut state = self.state();
         if !state.unsealing.contains(&ino) && state.table.opened(file, at) {
-            state.version += 1;
+            self.new_version(&mut state);
         }
         Ok(())
     }
@@ -133,7 +142,7 @@ impl CacheCoordinator {
         let mut state = self.state();
         found.retain(|file| !state.unsealing.contains(&file.seal.ino));
         if state.table.assign_all(&found, node, why) {
-            state.version += 1;
+            self.new_version(&mut state);
         }
         Ok(())
     }
@@ -311,7 +320,7 @@ impl CacheCoordinator {
             if !state.unsealing.contains(&seal.ino) {
                 state.table.adopt(file, node);
                 state.prefetch_queue.insert(seal.ino);
-                state.version += 1;
+                self.new_version(&mut state);
             }
         }
         Ok(())
@@ -322,7 +331,7 @@ impl CacheCoordinator {
         let mut state = self.state();
         if state.acknowledged.remove(&node).is_some() {
             state.table.remove_node(node);
-            state.version += 1;
+            self.new_version(&mut state);
         }
     }
 
@@ -332,7 +341,7 @@ impl CacheCoordinator {
     pub(crate) fn check_slow_nodes(&self) {
         let mut state = self.state();
         if state.table.demote_slow_nodes() {
-            state.version += 1;
+            self.new_version(&mut state);
         }
     }
 
@@ -347,7 +356,7 @@ impl CacheCoordinator {
         let mut state = self.state();
         self.evict_local(ino);
         if state.table.forget(ino) {
-            state.version += 1;
+            self.new_version(&mut state);
         }
     }
 
@@ -372,8 +381,9 @@ impl CacheCoordinator {
                 return Err(Error::new(Kind::InUse, "unseal: the file is already being unsealed"));
             }
             if state.table.forget(ino) {
-                state.version += 1;
+                self.new_version(&mut state);
             }
+            self.pollers.wake();
             state.version
         };
         let guard = UnsealGuard(self, ino);

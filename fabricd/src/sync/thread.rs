@@ -2,10 +2,11 @@
 //!
 //! A panic does not abort the process, because the same input would then crash each leader in turn.
 
+use std::collections::HashMap;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread::{self, JoinHandle};
+use std::thread::{self, JoinHandle, Thread, ThreadId};
 use std::time::{Duration, Instant};
 
 use kos_types::{Error, Result, lock, scaled_timeout};
@@ -46,6 +47,17 @@ pub(crate) fn panicked_workers() -> Vec<&'static str> {
     names
 }
 
+/// The workers that wait for a condition with [`Stop::wait`].
+#[derive(Debug, Default)]
+pub(crate) struct Waiters(Mutex<HashMap<ThreadId, Thread>>);
+
+impl Waiters {
+    /// Call this after each change that can make the condition true.
+    pub(crate) fn wake(&self) {
+        lock(&self.0).drain().for_each(|(_, waiter)| waiter.unpark());
+    }
+}
+
 /// The stop signal that a worker thread polls.
 pub(crate) struct Stop(Receiver<()>);
 
@@ -53,6 +65,18 @@ impl Stop {
     /// Sleeps for the given time and returns true. If the thread is told to stop, returns false immediately.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
         self.0.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
+    }
+
+    /// Like [`Self::sleep`], but returns at once if `is_met` is true, and as soon as `waiters` are woken. It can also
+    /// return early without a cause.
+    pub(crate) fn wait(&self, waiters: &Waiters, max: Duration, is_met: impl FnOnce() -> bool) -> bool {
+        let own = thread::current();
+        lock(&waiters.0).insert(own.id(), own.clone());
+        if !is_met() && !self.is_set() {
+            thread::park_timeout(max);
+        }
+        lock(&waiters.0).remove(&own.id());
+        !self.is_set()
     }
 
     /// Whether the thread must stop.
@@ -104,6 +128,7 @@ fn supervise(name: &'static str, stop: &Stop, mut run: impl FnMut(&Stop)) {
 impl Drop for Worker {
     fn drop(&mut self) {
         drop(self.stop.take());
+        self.thread.iter().for_each(|worker| worker.thread().unpark());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("fabricd: the {} thread panicked while it ended", self.name);
         }
@@ -113,6 +138,25 @@ impl Drop for Worker {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn waiting_worker_reacts_to_a_change_and_to_its_stop() {
+        let (waiters, value) = (Arc::<Waiters>::default(), Arc::new(Mutex::new(0)));
+        let ((sender, seen), shared) = (mpsc::channel(), (Arc::clone(&waiters), Arc::clone(&value)));
+        let worker = Worker::start("waiting", move |stop| {
+            let ((waiters, value), mut last) = (&shared, 0);
+            while stop.wait(waiters, Duration::from_hours(1), || *lock(value) != last) {
+                last = *lock(value);
+                sender.send(last).expect("the test listens");
+            }
+        });
+        for wanted in 1..1000 {
+            *lock(&value) = wanted;
+            waiters.wake();
+            while seen.recv_timeout(Duration::from_mins(1)).expect("the worker wakes") != wanted {}
+        }
+        drop(worker.expect("starts"));
+    }
 
     #[test]
     fn worker_restarts_ever_later_and_is_reported_until_it_stops() {

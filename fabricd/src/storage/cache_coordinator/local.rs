@@ -46,7 +46,7 @@ impl CacheCoordinator {
 
     /// Asks for an early poll, so that a new local copy is reported without delay.
     pub(crate) fn request_poll(&self) {
-        self.state().version += 1;
+        self.new_version(&mut self.state());
     }
 
     /// Stops trying to cache a version of a file, until it is opened or requested again.
@@ -55,7 +55,7 @@ impl CacheCoordinator {
         if state.table.tracks(seal) {
             self.evict_local(seal.ino);
             state.table.forget(seal.ino);
-            state.version += 1;
+            self.new_version(&mut state);
         }
     }
 

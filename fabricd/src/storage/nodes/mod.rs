@@ -25,6 +25,7 @@ use self::remote_node::SHORT_TIMEOUT;
 use crate::local::location::{Destination, TierId};
 use crate::storage::machines::Machines;
 use crate::storage::rebuild_delay::RebuildHold;
+use crate::sync::thread::Waiters;
 
 pub(crate) use self::domains::Domains;
 pub(crate) use self::remote_node::RemoteNode;
@@ -61,6 +62,8 @@ pub(crate) struct RemoteNodes {
     local_devices: BTreeMap<NodeId, u64>,
     /// The number of repair reports in which a node said that mounts are using it.
     busy_reports: AtomicU64,
+    /// The threads that wait for a change of the members.
+    pub(crate) watchers: Waiters,
 }
 
 impl RemoteNodes {
@@ -103,6 +106,7 @@ impl RemoteNodes {
                 .map_err(|e| Error::io("cannot list the nodes of this machine", &e))?
                 .unwrap_or_default(),
             busy_reports: AtomicU64::new(0),
+            watchers: Waiters::default(),
         })
     }
 
@@ -121,6 +125,7 @@ impl RemoteNodes {
         let (old, nodes) = (self.current(), members.iter().map(connect).collect::<Result<Arc<[_]>>>()?);
         *self.set.write().unwrap_or_else(PoisonError::into_inner) =
             NodeSet { nodes: Arc::clone(&nodes), machines: Machines::new(members), version: old.version + 1 };
+        self.watchers.wake();
         old.nodes
             .iter()
             .filter(|old| !nodes.iter().any(|node| Arc::ptr_eq(node, old)))
