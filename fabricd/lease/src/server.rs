@@ -558,7 +558,7 @@ mod tests {
         for event in [LeaseEvent::Opened { session, epoch }, LeaseEvent::SupportsFlush(session), flush_all] {
             drop(table.step(0, event));
         }
-        (0..200).find(|&second| {
+        (0..1000).find(|&second| {
             let now = second * 1_000_000;
             waits.iter().filter(|wait| wait.0 == second).for_each(|_| table.begin_storage_wait(now, session));
             for (began, _) in waits.iter().filter(|wait| wait.1 == second) {
@@ -576,8 +576,8 @@ mod tests {
         assert_eq!(fenced_after(&[(9, 9), (10, 40)], false), Some(10), "quick changes are not");
         assert_eq!(fenced_after(&[(5, 40), (6, 7)], false), Some(50), "the leader's delays do not count");
         assert_eq!(
-            fenced_after(&[(5, 115), (116, 199)], true),
-            Some(120),
+            fenced_after(&[(5, 400), (401, 999)], true),
+            Some(720),
             "other mounts must not wait forever"
         );
     }

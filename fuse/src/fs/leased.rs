@@ -8,7 +8,6 @@ use kos_types::lease::{HeldPages, LeaseSpec, Leases, Mode, Span};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::{Fs, InodeDomain};
-use crate::file::REQUEST_TIMEOUT;
 use crate::leases::{
     Holder, KernelNotification, OffsetLen, PageLock, SoleMountGuard, covered_pages, to_pages, to_span,
     whole_file,
@@ -43,7 +42,7 @@ impl<F: Fabric> Fs<F> {
 
     /// Waits for all requests that started without leases to finish. Called when a second mount joins.
     pub(crate) fn drain(&self) -> Result<()> {
-        self.leases.gate.drain(REQUEST_TIMEOUT)
+        self.leases.gate.drain(self.files.timeout())
     }
 
     /// Acquires leases, and then runs an operation under them. If no other mount exists, no leases are
@@ -120,7 +119,7 @@ impl<F: Fabric> Fs<F> {
             }
             Err(e) => run(&fs, Err(e)),
         };
-        leases.with_leases(&wants, holds, REQUEST_TIMEOUT, Box::new(run));
+        leases.with_leases(&wants, holds, self.files.timeout(), Box::new(run));
     }
 
     /// Returns the lease that is needed to access a byte range. It normally covers the stripes that the range
@@ -285,7 +284,7 @@ impl<F: Fabric> Fs<F> {
         leases.with_leases(
             &[want],
             HeldPages::Nothing,
-            REQUEST_TIMEOUT,
+            self.files.timeout(),
             Box::new(move |held| drop(grant.send(held))),
         );
         let held = granted.try_recv().ok()?.ok()?;

@@ -150,8 +150,9 @@ pub enum LeaseAction {
 }
 
 /// How many times [`LeaseLimits::recall`] a mount may take in addition while it waits for storage. The limit exists
-/// because the waits may concern other files. It lets the mount take as long as the requests that wait for it.
-pub(super) const RECALL_EXTENSIONS: u64 = 11;
+/// because the waits may concern other files. It lets the mount take as long as the requests that wait for it,
+/// which is twelve minutes with the default `timeout`.
+pub(super) const RECALL_EXTENSIONS: u64 = 71;
 
 /// A deadline that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
