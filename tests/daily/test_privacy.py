@@ -7,7 +7,10 @@ from pathlib import Path
 
 from case import equal
 from cluster import MEMBERS, OTHER_USER, ROOT, SWITCH, USER, wait_until
+from imitations import Private
+from proxy import Proxy
 from scenario import Scenario, test
+from servers import BUCKET
 from test_images import Image
 
 CONSOLE = "127.0.0.1:7671"
@@ -25,6 +28,18 @@ def plant_files(s: Scenario, word: str) -> None:
     s.cleanup.callback(s.run, f"setfattr -x user.kos.export closed/{word}export")
     s.run(f"kos quota closed/{word}quota --bytes 1G", ROOT)
     wait_until("the export has failed", lambda: s.run(f"grep {word}export.*failed /kos/sys/upstreams || :"))
+
+
+def plant_bucket(s: Scenario, word: str) -> None:
+    """Attaches a private bucket to a directory with the default mode."""
+    bucket = Private({f"{word}object": f"{word}download".encode()})
+    bucket.accepted = "OWNER"
+    server = Proxy(bucket)
+    s.cleanup.callback(server.close)
+    keys = f"AWS_ACCESS_KEY_ID=OWNER AWS_SECRET_ACCESS_KEY={word}secret"
+    s.run(f"umask 022; mkdir bucket; {keys} kos upstream bucket s3://{BUCKET} --endpoint {server.url}")
+    s.cleanup.callback(s.run, "rm -r bucket")
+    equal(s.run("cat bucket/*"), f"{word}download")
 
 
 def plant_jobs(s: Scenario, word: str, listener: socket.socket) -> str:
@@ -60,6 +75,7 @@ def no_private_word_reaches_another_user(s: Scenario) -> None:
     listener = s.cleanup.enter_context(socket.create_server((SWITCH, 0)))
     listener.settimeout(120)
     plant_files(s, word)
+    plant_bucket(s, word)
     job = plant_jobs(s, word, listener)
     s.cleanup.callback(s.run, "kos cancel --all")
     s.cleanup.enter_context(listener.accept()[0])
