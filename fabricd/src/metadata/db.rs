@@ -207,6 +207,8 @@ impl MetadataStore {
     }
 
     fn from_parts(primary: Primary, mirrors: MirrorSet, leader: Option<LeaderHandle>) -> Self {
+        let queues = DiskQueues::new("metadata");
+        queues.set_device(primary.device);
         let inner = MetadataStoreInner {
             primary: RwLock::new(Arc::new(primary)),
             copies_lock: TimedLock::default(),
@@ -223,7 +225,7 @@ impl MetadataStore {
         Self {
             inner: Arc::new(inner),
             write_lock: TimedLock::default(),
-            queues: DiskQueues::new("metadata"),
+            queues,
             mirror_queues: DiskQueues::new("copies"),
             in_memory: in_memory(),
         }

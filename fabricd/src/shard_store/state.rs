@@ -20,7 +20,7 @@ use crate::local::lru::Lru;
 use crate::local::sealed_cache::NodeSealedCache;
 use crate::local::shards::Shards;
 use crate::metadata::cluster::PeerConnections;
-use crate::metadata::db::{self, MetadataStore};
+use crate::metadata::db::MetadataStore;
 use crate::metadata::group_sync::GroupSync;
 
 /// The state that a shard node's request handlers and background workers share.
@@ -99,8 +99,6 @@ impl ShardNodeState {
     }
 
     pub(super) fn sync_index(&self) -> Result<()> {
-        self.sync
-            .run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing))
-            .map_err(db::timeout_as_io_error)
+        self.sync.run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing))
     }
 }
