@@ -210,6 +210,31 @@ fn restore_keeps_policies_and_shares_no_file_with_the_replaced_version() {
 }
 
 #[test]
+fn restore_takes_no_file_of_another_user() {
+    let env = crate::other_users::shared_node();
+    let script = r"ann 'mkdir -m 775 team; echo a | tee team/a > a'; bob 'echo b | tee team/b > b'
+        kos snap create then > /dev/null; ann 'rm a team/a'; bob 'rm b'
+        ann '! kos restore team; kos restore team --to copy; kos restore .' > $OUTSIDE/said 2>&1
+        grep -q 'team/b belongs to user 4322' $OUTSIDE/said; grep -q 'skipped 1 missing' $OUTSIDE/said
+        find . -type f -printf '%P:%U\n' | sort | xargs";
+    let expected = "a:4321 copy/a:4321 copy/b:4321 team/a:4321 team/b:4322\n";
+    assert_eq!(crate::other_users::with_users(&env, script, 0), expected);
+}
+
+#[test]
+fn restore_reports_no_success_that_leaves_the_damage() {
+    let env = crate::other_users::shared_node();
+    let script = r"mkdir -m 755 homes; install -d -o 4321 homes/ann; cd homes/ann
+        ann 'mkdir -p real odd/fixed; ln -s real link; echo good | tee file real/file odd/fixed/file > odd/closed
+            chmod 0 odd/closed; chmod 555 odd/fixed'
+        kos snap create monday > /dev/null; ann 'echo bad > file'; kos snap create tuesday > /dev/null
+        ann 'rm real/file; kos restore file 2>&1 | grep -o -- --from; kos restore link/ 2>&1 | grep -o ann/real
+            kos restore odd 2>&1 | grep -o cp.failed; kos restore $PWD | grep -o only.the.files; cat real/file; ls -A | xargs'";
+    let expected = "--from\nann/real\ncp failed\nonly the files\ngood\nfile link odd real\n";
+    assert_eq!(crate::other_users::with_users(&env, script, 0), expected);
+}
+
+#[test]
 fn restore_replaces_a_lost_file_whose_times_are_unchanged() {
     let env = TestEnv::new();
     env.kos(&["up", "--tier-ram", "64M"], 0);

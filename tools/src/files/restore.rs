@@ -1,6 +1,7 @@
 //! `kos restore`: restores a file or directory from a snapshot. The restored files share their data with the
 //! snapshot, and an existing version is kept under another name.
 
+mod refusals;
 pub(super) mod reuse;
 mod settings;
 
@@ -13,9 +14,9 @@ use reuse::Survey;
 use rustix::fs::{CWD, RenameFlags, getxattr, renameat_with};
 use rustix::io::Errno;
 use settings::Settings;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, BufRead as _, BufReader};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::UNIX_EPOCH;
@@ -45,14 +46,17 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     if past.relative.as_os_str().is_empty() && args.to.is_none() {
         return restore_missing(&from, &past.path);
     }
-    let parents =
-        from.ancestors().zip(past.path.ancestors()).take(past.relative.components().count()).skip(1);
-    for (old, new) in parents.filter(|_| args.to.is_none()) {
-        if let (Ok(before), Ok(now)) = (fs::symlink_metadata(old), fs::symlink_metadata(new))
-            && let Some(why) = reuse::refusal(new, &before, &now)
-        {
-            return Err(Failure::new(why));
+    if args.to.is_none() {
+        refusals::check_parents(&from, &past)?;
+        refusals::check_changed(&from, &past.path, args.from.is_some())?;
+        if !refusals::can_replace(&past.path)? {
+            let path = past.path.display();
+            print_line(format_args!(
+                "you cannot rename {path}, so only the files that are missing in it are restored"
+            ));
+            return restore_missing(&from, &past.path);
         }
+        refusals::check_owners(&from, &past.path)?;
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
     let to = resolve_parents(to).map_err(|error| Failure::io("restore to", to, &error))?;
@@ -84,8 +88,15 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
         print_error(why);
         exit = Exit::Failed;
     }
-    for (from, to) in std::mem::take(&mut survey.missing) {
-        match restore_path((&from, &to), &survey, REPLACED) {
+    let (own, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut survey.missing)
+        .into_iter()
+        .partition(|(from, _)| !fs::symlink_metadata(from).is_ok_and(|old| refusals::is_foreign(&old)));
+    if !foreign.is_empty() {
+        print_line(format_args!("skipped {} missing files and directories of other users", foreign.len()));
+    }
+    for (from, to) in own {
+        match refusals::check_owners(&from, &to).and_then(|()| restore_path((&from, &to), &survey, REPLACED))
+        {
             Ok(_) => {
                 restored += 1;
                 survey.add_restored(&from, &to).map_err(|error| Failure::io("read", &from, &error))?;
@@ -149,6 +160,14 @@ fn copy_privately(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
 fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
     // Ignore a failure to remove the copy, because `error` matters more to the user.
     let is_dir = fs::symlink_metadata(part).is_ok_and(|found| found.is_dir());
+    if is_dir && !rustix::process::geteuid().is_root() {
+        // The walk visits each directory before it lists that directory.
+        drop(walk(part, |path, found| match found.is_dir() {
+            true => fs::set_permissions(path, Permissions::from_mode(0o700))
+                .map_err(|e| Failure::io("open", path, &e)),
+            false => Ok(()),
+        }));
+    }
     drop(if is_dir { fs::remove_dir_all(part) } else { fs::remove_file(part) });
     restore_failure(to, error)
 }

@@ -37,15 +37,6 @@ pub(super) struct Survey {
     pub(super) refusals: Vec<String>,
 }
 
-/// Says why root must not restore the files of a closed directory into the directory that now has its path, if so.
-pub(super) fn refusal(path: &Path, old: &Metadata, new: &Metadata) -> Option<String> {
-    let is_taken_over = old.mode() & 0o005 != 0o005 && ![0, old.uid()].contains(&new.uid());
-    (is_taken_over && rustix::process::geteuid().is_root()).then(|| {
-        let (path, before, now) = (path.display(), old.uid(), new.uid());
-        format!("{path} was a closed directory of user {before}, and now belongs to user {now}; restore its files with --to")
-    })
-}
-
 /// Whether the quotas allow a clone of the snapshot's `from` beside the directory `to`. Also true if `to` is not a
 /// directory of the same filesystem, because no file could be reused then.
 pub(super) fn has_room_for_clones(from: &Path, to: &Path) -> Outcome<bool> {
@@ -119,7 +110,7 @@ impl Survey {
             if old.is_file() && is_unchanged((&from, &old), (&to, &new)).unwrap_or(false) {
                 self.reusable.insert(old.ino(), (to, Ino(new.ino())));
             } else if old.is_dir() && new.is_dir() {
-                match refusal(&to, &old, &new) {
+                match super::refusals::taken_over(&to, &old, &new) {
                     Some(why) => self.refusals.push(why),
                     None => dirs.push((from, to)),
                 }
@@ -194,7 +185,10 @@ pub(super) fn each_file(
 
 /// Returns whether a live file (`to`) is unchanged from its version in the snapshot (`from`). It must be the
 /// same inode, with the same contents and attributes, and must not have lost data that the snapshot still has.
-fn is_unchanged((from, old): (&Path, &Metadata), (to, new): (&Path, &Metadata)) -> io::Result<bool> {
+pub(super) fn is_unchanged(
+    (from, old): (&Path, &Metadata),
+    (to, new): (&Path, &Metadata),
+) -> io::Result<bool> {
     let identity =
         |of: &Metadata| (of.dev(), Ino(of.ino()).in_view(0), of.len(), of.mtime(), of.mtime_nsec());
     if identity(old) != identity(new) {
