@@ -8,8 +8,7 @@ use std::io::{self, ErrorKind};
 use std::process::{Command, Stdio};
 use std::thread;
 
-/// The user and group ID of `nobody`, which is also Linux's default overflow ID.
-pub(crate) const NOBODY: u32 = 65534;
+pub(crate) use kos_types::NOBODY;
 
 /// Permanently drops root privileges, if the process has them. Call this before starting any other thread,
 /// because it affects only the calling thread.

@@ -5,7 +5,7 @@
 //! file revokes it.
 
 use crate::jobs::now;
-use crate::source::{MountAccess, MountDirectory};
+use crate::source::{self, MountAccess, MountDirectory};
 use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, unlinkat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -95,11 +95,14 @@ pub(crate) struct KeyGrant {
     pub(crate) name: String,
     /// The expiry time in Unix seconds.
     pub(crate) ends: u64,
+    /// The inode number of the key's file. A copy of the file, such as a restored one, must not bring back a revoked
+    /// key. The keys of release 0.4.0 have no such number.
+    inode: Option<u64>,
 }
 
 impl KeyGrant {
     pub(crate) fn new(kind: KeyKind, name: &str, seconds: u64) -> Self {
-        Self { kind, name: name.to_owned(), ends: now() + seconds }
+        Self { kind, name: name.to_owned(), ends: now() + seconds, inode: None }
     }
 }
 
@@ -138,10 +141,16 @@ impl<'a> KeyStore<'a> {
     }
 
     fn read(&self, hash: &str) -> io::Result<Option<KeyGrant>> {
-        match self.source.read_head(&self.path(hash), FILE_BYTES_MAX) {
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-            text => Ok(serde_json::from_str(&text?).ok()),
-        }
+        let file = match self.source.open(&self.path(hash)) {
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        let (inode, text) = (file.metadata()?.ino(), source::bytes(&file, FILE_BYTES_MAX)?);
+        let expire_copy = |grant: KeyGrant| match grant.inode {
+            Some(original) if original != inode => KeyGrant { ends: 0, ..grant },
+            _ => grant,
+        };
+        Ok(serde_json::from_slice(&text).ok().map(expire_copy))
     }
 
     /// Returns the name and contents of every key file, including the files of expired keys.
@@ -166,7 +175,8 @@ impl<'a> KeyStore<'a> {
         let key = AuthKey::new(self.uid)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let mut file = self.source.open_as(self.path(&key.hash()), flags, 0o600)?;
-        file.write_all((serde_json::to_string(grant)? + "\n").as_bytes())?;
+        let grant = KeyGrant { inode: Some(file.metadata()?.ino()), ..grant.clone() };
+        file.write_all((serde_json::to_string(&grant)? + "\n").as_bytes())?;
         file.sync_all()?;
         Ok(key)
     }

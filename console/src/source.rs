@@ -1,14 +1,18 @@
 //! Opens and reads files under the mount, and caches control files briefly. Symbolic links are never
 //! followed, because the owner of a job or directory could use one to redirect a reader to any file.
 
+use kos_types::limits::XATTR_VALUE_BYTES_MAX;
 use kos_types::lock;
+use kos_types::permits_everybody;
 use kos_view::status::StatusFields;
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, Stat, openat, openat2, statat};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, Stat, lgetxattr, openat, openat2, statat};
+use rustix::io::Errno;
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -53,7 +57,39 @@ impl MountAccess {
         let root = openat(CWD, &self.mount, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let below = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
         let flags = flags | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-        Ok(openat2(root, path.as_ref(), flags, Mode::from_raw_mode(mode), below)?.into())
+        let file = openat2(root, path.as_ref(), flags, Mode::from_raw_mode(mode), below)?;
+        if self.uid.is_none() && rustix::process::geteuid().as_raw() == kos_types::NOBODY {
+            self.check_public(path.as_ref())?;
+        }
+        Ok(file.into())
+    }
+
+    /// Fails unless every user may read `path`. Linux has checked only the permissions of `nobody`, and an owner can
+    /// exclude a single user or group.
+    fn check_public(&self, path: &Path) -> io::Result<()> {
+        const READ: u8 = 4;
+        const SEARCH: u8 = 1;
+        let mut buffer = vec![0; XATTR_VALUE_BYTES_MAX];
+        // The top-level entries and the control files belong to kosfs.
+        let is_users = |path: &&Path| {
+            path.iter().count() > 1 && !["sys", "nodes"].iter().any(|top| path.starts_with(top))
+        };
+        for (depth, entry) in
+            path.ancestors().take_while(is_users).map(|entry| self.mount.join(entry)).enumerate()
+        {
+            let acl = match lgetxattr(&entry, "system.posix_acl_access", &mut buffer[..]) {
+                Err(Errno::NODATA | Errno::OPNOTSUPP) => None,
+                len => Some(&buffer[..len?]),
+            };
+            if !permits_everybody(
+                entry.symlink_metadata()?.mode(),
+                acl,
+                if depth == 0 { READ } else { SEARCH },
+            ) {
+                return Err(Errno::ACCESS.into());
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn open(&self, file: &str) -> io::Result<File> {

@@ -102,4 +102,4 @@ pub use policy::{Class, Compress, Consistency, Geometry, Pin, Policy, RecodingPr
 pub use priority::raise_thread_priority;
 pub use text::{abridged, line_field, plain_text, printable, printable_lines, quoted, utf8_text};
 pub use timeout_scale::{scaled_timeout, set_timeout_divisor};
-pub use viewer::{PERSONAL_FILES, Viewer};
+pub use viewer::{NOBODY, PERSONAL_FILES, Viewer, permits_everybody};

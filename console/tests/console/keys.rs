@@ -41,6 +41,11 @@ fn a_token_does_what_its_user_can_and_no_more() {
     node.sh("root", "mkdir -m 750 mem/lab; chgrp lab mem/lab; touch mem/lab/plan; ln -s /etc mem/out");
     curl_as(&ann, &[], "/api/regions?dir=lab").assert_status(200).assert_contains("plan");
     curl_as(&bob, &[], "/api/regions?dir=lab").assert_status(403);
+    // Without a login, a visitor could be the one user or group that an owner has excluded.
+    node.sh("root", "cd mem; mkdir -p open/sub acl/sub group; chmod -R 755 open acl group; setfacl -m u:1002:- acl; chmod 705 group");
+    for (dir, status) in [("open", 200), ("open/sub", 200), ("acl", 403), ("acl/sub", 403), ("group", 403)] {
+        curl(&[], &format!("/api/regions?dir={dir}")).assert_status(status);
+    }
     for dir in ["out", "..", "lab/../../home"] {
         curl_as(&root, &[], &format!("/api/regions?dir={dir}")).assert_status(400);
     }
@@ -124,14 +129,18 @@ fn keys_expire_and_serve_one_purpose() {
     node.sh("ann", "chmod o+w home/1001/.kos-keys");
     curl_as(&token, &[], "/api/status").assert_status(401);
     node.sh("ann", "chmod o-w home/1001/.kos-keys");
+    node.sh("ann", "cp -a home/1001/.kos-keys home/1001/backup");
     node.kos("ann", &["logout", "--token", "test"]);
     curl_as(&token, &[], "/api/status").assert_status(401);
     assert!(run(node.command("ann", "kos").args(["logout", "--token", "test"])).2.contains("no token"));
     assert!(run(node.command("ann", "kos").args(["login", "--token", "a b"])).2.contains("letters"));
 
+    node.sh("ann", "cp -a home/1001/backup/. home/1001/.kos-keys");
+    curl_as(&token, &[], "/api/status").assert_status(401);
+
     let old = node.token("ann");
     curl_as(&old, &[], "/api/status").assert_status(200);
-    node.sh("ann", r#"sed -i 's/"ends":[0-9]*/"ends":1/' home/1001/.kos-keys/*"#);
+    node.sh("ann", r#"cd home/1001; sed 's/"ends":[0-9]*/"ends":1/' .kos-keys/* > new; cp new .kos-keys/*"#);
     curl_as(&old, &[], "/api/status").assert_status(401);
 }
 

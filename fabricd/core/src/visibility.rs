@@ -13,6 +13,10 @@ const READ: u16 = 4;
 const SEARCH: u16 = 1;
 
 fn permits<T: MetadataRead>(tables: &T, viewer: &Viewer, attr: &Attr, bits: u16) -> Result<bool> {
+    if viewer.is_anonymous() {
+        let list = read::own_xattr(tables, attr.ino, acl::ACCESS)?;
+        return Ok(kos_types::permits_everybody(attr.mode, list.as_deref(), bits as u8));
+    }
     // An owner can change the mode.
     Ok(viewer.uid == attr.uid || permits_other(tables, viewer, attr, bits)?)
 }
