@@ -190,7 +190,8 @@ impl<F: Fabric> Fs<F> {
         let Some(id) = self.fabric.job_of(dir)? else { return Ok(false) };
         let job = self.job_or_stale(id)?;
         for (cookie, (file, name, _)) in (COOKIE_BASE..).zip(JobFile::ALL) {
-            if cookie > after {
+            // A program that reads all listed files, such as `cp -r`, would block until the job ends.
+            if cookie > after && (file != JobFile::Wait || job.state.is_ended()) {
                 let attr = self.attr_of(&job, file)?;
                 if add(&Dirent { cookie, name: name.as_bytes().to_vec(), attr }) {
                     return Ok(true);

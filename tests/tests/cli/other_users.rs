@@ -62,7 +62,7 @@ fn job_shows_others_only_its_row_unless_it_has_readers() {
         ann 'PATH=$PWD/../bin:$PATH; sbatch -H -c 2 -t 5 -p short -a 3,7 --export=A=secret --wrap true' > /dev/null
         mkfifo -m 666 $OUTSIDE/go; ann '{ cat plain; read < $OUTSIDE/go; } > ../jobs/open' &
         until [ -s ../jobs/open ]; do sleep 0.1; done
-        bob 'cd ../jobs; grep -rls --exclude=wait secret . | sort | xargs; ../bin/squeue -h -r -j 4 -o "%i %C %l %P"' || :
+        bob 'cd ../jobs; grep -rls secret . | sort | xargs; ../bin/squeue -h -r -j 4 -o "%i %C %l %P"' || :
         echo > $OUTSIDE/go; wait"#;
     let shared = ["2/result/file", "2/spec", "2/stderr", "2/stdout", "2/work/file"];
     let without_spec = ["3/result/file", "3/stderr", "3/stdout", "3/work/file"];
