@@ -60,6 +60,11 @@ pub const PREFETCH_BYTES_MAX: u64 = 2 << 20;
 /// The number of bytes that a mount may buffer without reserving space for a particular file. The leader sets
 /// this much space aside for each session.
 pub const SESSION_CREDIT_BYTES: u64 = 4 << 20;
+/// How many bytes a mount may add without asking, after the leader has last found room for them in a quota. This
+/// bounds how far one mount can exceed a quota that other writers fill meanwhile.
+pub const QUOTA_CREDIT_BYTES: u64 = 64 << 20;
+/// How much of `QUOTA_CREDIT_BYTES` a deferred create uses. This bounds the excess of inodes.
+pub const CREATE_CREDIT_BYTES: u64 = 16 << 10;
 /// The maximum size of a client's metadata cache. It allows a few kilobytes per inode. That is enough for a
 /// small file whose data is stored in its metadata.
 pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use kos_core::quota::{self, Account};
 use kos_core::{MetadataRead, read};
 use kos_rpc::SpaceRule;
+use kos_rpc::limits::{CREATE_CREDIT_BYTES, QUOTA_CREDIT_BYTES};
 use kos_types::{Error, FileKind, Ino, Kind, Op, Pin, Policy, Reply, Result, Share, limits, lock, xattr};
 
 use super::pool::Pool;
@@ -27,6 +28,9 @@ const SESSION_CREDIT_SPACE: u64 = 5 * kos_rpc::limits::SESSION_CREDIT_BYTES;
 /// If less disk space than this is unreserved, even small writes must reserve space individually. They may
 /// then not use the space that is set aside for their session.
 const CREDIT_HEADROOM: u64 = 1 << 30;
+/// A quota with fewer free bytes or inodes than this gives no credit. Four mounts can then spend theirs without
+/// exceeding it.
+const QUOTA_HEADROOM: (u64, u64) = (4 * QUOTA_CREDIT_BYTES, 4 * QUOTA_CREDIT_BYTES / CREATE_CREDIT_BYTES);
 
 /// How long a file's storage policy and quota accounts are cached. After this time, they are looked up again.
 const POLICY_AGE_MAX: Duration = Duration::from_secs(1);
@@ -132,8 +136,18 @@ impl Reservations {
         ino: Ino,
     ) -> Result<SpaceRule> {
         let file = FileReservation::new(tables, policies, ino)?;
-        if !file.accounts.is_empty() {
+        // A cache directory evicts to make room, so it is normally full.
+        if !file.accounts.is_empty() && read::inode(tables, ino)?.attr.is_in_cache_tree() {
             return Ok(SpaceRule::Exact);
+        }
+        for &account in &file.accounts {
+            let (usage, reserved) =
+                (quota::enforced(tables, account)?, self.growth(tables, pool, policies, account));
+            if usage.bytes_max.saturating_sub(usage.bytes.saturating_add(reserved)) < QUOTA_HEADROOM.0
+                || usage.inodes_max.saturating_sub(usage.inodes) < QUOTA_HEADROOM.1
+            {
+                return Ok(SpaceRule::Exact);
+            }
         }
         let has_headroom = file.policy.pin == Pin::None
             && self.state().fits(pool, TargetTier::Disk, CREDIT_HEADROOM, FREE_AGE_MAX)?;

@@ -62,6 +62,32 @@ fn small_files_take_few_requests() {
 }
 
 #[test]
+fn quota_costs_requests_only_near_its_limit_and_is_kept_exactly() {
+    let (mut daemon, writer) = mounted(true);
+    let [free, limited] = ["free", "limited"].map(|name| writer.mem().join(name));
+    fs::create_dir(&free).and_then(|()| fs::create_dir(&limited)).expect("mkdir");
+    let limit = |text: &str| setxattr(&limited, "trusted.kos.quota", text.as_bytes(), XattrFlags::empty());
+    let write = |dir: &Path, name: &str| fs::write(dir.join(name), [1; 1000]).expect("write");
+    limit("bytes=1G inodes=100K").expect("a quota");
+    let without = requests_per_file(&daemon, |name| write(&free, name));
+    let with = requests_per_file(&daemon, |name| write(&limited, name));
+    assert!(with < without + 0.9, "{with} requests with a quota, {without} without");
+
+    // These writes start on credit, and end at the limit.
+    let (block, mut written) = (vec![1; 200 << 10], FILES * 1000);
+    limit("bytes=260M").expect("a quota");
+    let error = (0..1400).find_map(|number| {
+        let result = fs::write(limited.join(format!("block{number}")), &block);
+        written += result.as_ref().map_or(0, |()| block.len() as u64);
+        result.err()
+    });
+    assert_eq!(error.and_then(|error| error.raw_os_error()), Some(libc::EDQUOT));
+    assert!((260 << 20) - written < block.len() as u64, "{written}");
+    writer.umount(false);
+    daemon.stop();
+}
+
+#[test]
 fn prefetched_files_are_never_stale() {
     let (mut daemon, second) = mounted(true);
     let path = |root: &Path, number: u32| root.join(format!("set/{number}"));

@@ -89,7 +89,7 @@ pub trait Files: Send + Sync {
     }
 
     /// Whether the mount may postpone a change of the file's mode, group or times until the next commit. That
-    /// is safe if no quota, ACL or guest restriction could alter the outcome of the change.
+    /// is safe if no full quota, ACL or guest restriction could alter the outcome of the change.
     fn may_buffer_attributes(&self, _ino: Ino) -> bool {
         false
     }

@@ -35,7 +35,7 @@ pub(crate) fn create_deferred<T: MetadataRead>(
     if read::dentry(&txn.tables, parent, name)?.is_some() {
         return Err(Error::new(Kind::Exists, "another file has taken the name"));
     }
-    // A mount defers nothing under a quota, so any quota is newer than this file.
+    // The quotas had room when the leader allowed this create, and a program has seen it succeed.
     txn.ignores_quotas = true;
     let mode = mode & 0o7777 | if dir.attr.is_in_cache_tree() { EVICTABLE } else { 0 };
     let attr = Attr { mode, ..create.attr() };

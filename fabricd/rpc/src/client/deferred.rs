@@ -20,7 +20,7 @@ use super::deferred_queue::{
 };
 use super::shared_cache::now;
 use super::{Client, unexpected};
-use crate::limits::RESPONSE_DEADLINE;
+use crate::limits::{CREATE_CREDIT_BYTES, RESPONSE_DEADLINE};
 use crate::protocol::message::{
     DeferredBatch, MountRequest, MountResponse, RepeatedCreate, SessionClaim, decode, encode, from_wire,
 };
@@ -145,6 +145,7 @@ impl Client {
         });
         self.deferred.changed.notify_all();
         drop(queue);
+        self.metadata_cache.read(|cache, _| cache.spend_credit(CREATE_CREDIT_BYTES));
         if is_dir {
             self.metadata_cache.with(|cache, _| cache.inherit_deferral(parent, ino));
         }
@@ -190,7 +191,7 @@ impl Client {
         if let Some(file) = queue.accepting(ops).filter(|_| !sync) {
             let mut record = DeferredRecord { contents: ops.to_vec(), ..file.record.clone() };
             if let [Op::Commit { may_exceed_quota, .. }, ..] = &mut record.contents[..] {
-                // A quota that is set from now on must not take back a successful close.
+                // A quota that is set or filled from now on must not take back a successful close.
                 *may_exceed_quota = true;
             }
             if let Some(saved) = self.save_record(&record) {

@@ -19,7 +19,7 @@ mod sealed;
 mod tests;
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use kos_types::StripeId;
 use kos_types::lease::{GrantId, Lane, POLICIES, TREE, ToClient, ToLeader};
@@ -106,6 +106,8 @@ pub(crate) struct MetadataCache {
     /// A counter that invalidates the cached settings that inodes inherit from their directories. One read
     /// lease covers all such settings, and each recall of that lease increments the counter.
     settings_generation: u64,
+    /// The bytes that this client has ever written or created without asking the leader for room.
+    spent_credit: AtomicU64,
     /// Counts how often the client has sent its list of open files to a leader. An open or a close is valid
     /// only on a connection that was made since the latest such registration.
     pub(crate) registration: u64,
@@ -148,8 +150,13 @@ impl MetadataCache {
         self.inodes.get(&ino).filter(|_| self.is_live(now))?.cached.as_deref()
     }
 
-    const fn settings_age(&self, now: u64) -> SettingsAge {
-        SettingsAge { generation: self.settings_generation, time: now }
+    fn settings_age(&self, now: u64) -> SettingsAge {
+        let spent_credit = self.spent_credit.load(Ordering::Relaxed);
+        SettingsAge { generation: self.settings_generation, time: now, spent_credit }
+    }
+
+    pub(crate) fn spend_credit(&self, bytes: u64) {
+        self.spent_credit.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Answers a query from the cache, or returns `None` on a miss.

@@ -1,7 +1,7 @@
 //! Space reservations for buffered writes.
 //!
 //! A write reserves its space at the leader, so that a full pool fails the write and not the later flush.
-//! Unless a quota applies, the client avoids most of these requests in two ways:
+//! Unless a quota is nearly used up, the client avoids most of these requests in two ways:
 //!
 //! - The first bytes of a file use a *credit*, which is space that the leader sets aside for the whole
 //!   session.
@@ -31,6 +31,7 @@ impl Client {
         }
         let rule = self.space_rule(ino);
         let Some(more) = self.reservations.take(ino, bytes, rule.unwrap_or(SpaceRule::Exact)) else {
+            self.metadata_cache.read(|cache, _| cache.spend_credit(bytes));
             return Ok(());
         };
         let reserve = |more| match rule {

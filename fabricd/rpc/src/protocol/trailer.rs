@@ -106,11 +106,11 @@ pub struct Deferral {
 /// How a mount must reserve space before it buffers writes to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpaceRule {
-    /// A quota applies, so each write reserves exactly its own size.
+    /// A quota is nearly used up, so each write reserves exactly its own size.
     Exact,
     /// The mount may reserve space for later writes in advance.
     InAdvance,
-    /// The pool has plenty of space. Small writes may use the space that the leader has set aside for the
+    /// The pool and all quotas have plenty of room. Small writes may use the space that the leader has set aside for the
     /// whole session, and need no request.
     SessionCredit,
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use kos_types::{FileKind, Ino, Op};
 
 use super::MetadataCache;
-use super::inode::{SettingsAge, UNLEASED_LIFETIME};
+use super::inode::SettingsAge;
 use crate::protocol::trailer::{InheritedSettings, InodeMetadata};
 
 /// The maximum number of directories. A full table is emptied.
@@ -35,7 +35,7 @@ impl MetadataCache {
     /// Returns the user who may defer creates in `dir`, and the settings of the new files.
     pub(crate) fn deferral(&self, now: u64, dir: Ino) -> Option<(u32, InheritedSettings)> {
         let &(owner, settings, age) = self.deferrals.0.get(&dir)?;
-        let is_current = age.generation == self.settings_generation && now < age.time + UNLEASED_LIFETIME;
+        let is_current = age.generation == self.settings_generation && age.has_credit(self.settings_age(now));
         (is_current && self.is_live(now)).then_some((owner, settings))
     }
 

@@ -8,12 +8,13 @@ use kos_types::{Attr, Dirent, Error, Ino, Kind, Result};
 use kos_types::{JOB_SPEC_MODE_XATTR, JOB_SUMMARY_XATTR};
 
 use super::extents::CachedExtents;
+use crate::limits::QUOTA_CREDIT_BYTES;
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::protocol::trailer::{DirMetadata, InheritedSettings, InodeMetadata, SpaceRule, SpareOpen};
 
 /// How many microseconds the client may cache a file's storage policy, or the fact that plenty of space is
 /// free. No lease can protect these values, because they also depend on the cluster's nodes and disks.
-pub(super) const UNLEASED_LIFETIME: u64 = 1_000_000;
+const UNLEASED_LIFETIME: u64 = 1_000_000;
 
 /// Returns the inode that a request queries, or `None` if the response can never be cached.
 pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
@@ -47,6 +48,15 @@ pub(super) struct SettingsAge {
     /// inodes inherit from their directories.
     pub(super) generation: u64,
     pub(super) time: u64,
+    /// The cache's `spent_credit`.
+    pub(super) spent_credit: u64,
+}
+
+impl SettingsAge {
+    /// Whether the room that the leader found at this time may still be used at `now`.
+    pub(super) const fn has_credit(self, now: Self) -> bool {
+        now.time < self.time + UNLEASED_LIFETIME && now.spent_credit < self.spent_credit + QUOTA_CREDIT_BYTES
+    }
 }
 
 /// Consecutive entries of a directory.
@@ -114,9 +124,9 @@ impl CachedInode {
     }
 
     pub(super) fn space_rule(&self, now: SettingsAge) -> Option<SpaceRule> {
-        let (settings, is_recent) = self.settings(now)?;
+        let (settings, age) = self.inherited.filter(|(_, age)| age.generation == now.generation)?;
         settings.space.map(|rule| {
-            if rule == SpaceRule::SessionCredit && !is_recent { SpaceRule::InAdvance } else { rule }
+            if rule == SpaceRule::SessionCredit && !age.has_credit(now) { SpaceRule::InAdvance } else { rule }
         })
     }
 

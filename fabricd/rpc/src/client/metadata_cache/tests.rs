@@ -141,6 +141,10 @@ fn inherited_settings_end_with_their_lease_and_unleased_ones_expire() {
     harness.fetch(FILE);
     assert_eq!(cached(&mut harness.0, NOW), ([true, true], Some(SpaceRule::SessionCredit)));
     assert_eq!(cached(&mut harness.0, EXPIRY - 1), ([true, false], Some(SpaceRule::InAdvance)));
+    harness.0.spend_credit(crate::limits::QUOTA_CREDIT_BYTES - 1);
+    assert_eq!(cached(&mut harness.0, NOW), ([true, true], Some(SpaceRule::SessionCredit)));
+    harness.0.spend_credit(1);
+    assert_eq!(cached(&mut harness.0, NOW), ([true, true], Some(SpaceRule::InAdvance)));
     let overtaken = harness.send(FILE);
     harness.recall(POLICIES);
     assert!(harness.receive(overtaken));
