@@ -68,10 +68,12 @@ impl<F: Fabric> KernelCaches<F> {
         }
         let (span, drop_span) = (to_pages(span), |span| self.drop_around_locks(ino, span, cause));
         self.fs.leases.truncated.invalidating(ino, span);
+        let started = Instant::now();
         match cause {
             Cause::Recall(recall) => self.fs.leases.admissions.repeat((recall, ino, span), drop_span),
             _ => drop_span(span),
         }
+        .inspect(|()| self.fs.leases.failed_reads.dropped(ino, span, started))
     }
 
     fn drop_around_locks(&self, ino: Ino, span: Span, cause: Cause) -> io::Result<()> {

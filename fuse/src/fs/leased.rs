@@ -207,7 +207,9 @@ impl<F: Fabric> Fs<F> {
     ) where
         F: 'static,
     {
-        if self.leases.locked_pages.refuses_read_ahead(range.1) {
+        if self.leases.locked_pages.refuses_read_ahead()
+            && self.leases.failed_reads.try_fail(ino, to_span(range))
+        {
             return run(self, Err(Error::new(Kind::Busy, "read: too much read-ahead is waiting")));
         }
         self.try_fill(

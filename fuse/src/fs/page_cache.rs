@@ -172,6 +172,7 @@ impl<F: Fabric> Fs<F> {
         let (end, is_short) = (off + read.len() as u64, read.len() < out.len());
         if self.is_stale_read_ahead(handle, out.len(), read.len())
             && self.kernel_inodes.with_file(ino, |file| file.may_exceed(end))
+            && self.leases.failed_reads.try_fail(ino, to_span((off, out.len() as u64)))
         {
             return Err(Error::new(Kind::Stale, "read: the file has shrunk"));
         }
@@ -285,14 +286,13 @@ impl<F: Fabric> Fs<F> {
     ///
     /// The mount must fail such a request. Of several short replies, the kernel takes the file size only from the
     /// first, and would give the program zeros for the others. After a failed read-ahead, the kernel requests the
-    /// pages one at a time, so it finds the right size and the program sees no error.
+    /// folios one at a time, so it finds the right size and the program sees no error.
     ///
     /// This also applies to a sole mount, because the cached size stays wrong after the other mount has left.
     fn is_stale_read_ahead(&self, handle: u64, wanted: usize, found: usize) -> bool {
         let page = rustix::param::page_size();
         // Only a large folio can include a page that lies wholly beyond the kernel's cached size.
-        wanted > page
-            && found.next_multiple_of(page) < wanted
+        found.next_multiple_of(page) < wanted
             && self.handles.file(handle).is_some_and(|opened| opened.io_mode == IoMode::Cached)
     }
 }

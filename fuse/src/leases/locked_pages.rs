@@ -113,10 +113,10 @@ impl LockedPages {
         PageLock { table: Arc::clone(self), ino, pages, id: Some(part.last_id) }
     }
 
-    /// Whether a read of several pages must fail instead of waiting. The kernel then requests the pages one at a time,
+    /// Whether further read-ahead must fail instead of waiting. The kernel then requests the folios one at a time,
     /// which takes no background request, and the program sees no error.
-    pub(crate) fn refuses_read_ahead(&self, len: u64) -> bool {
-        len > page_bytes() && self.waiting_read_ahead.load(Ordering::Relaxed) >= WAITING_READ_AHEAD_MAX
+    pub(crate) fn refuses_read_ahead(&self) -> bool {
+        self.waiting_read_ahead.load(Ordering::Relaxed) >= WAITING_READ_AHEAD_MAX
     }
 
     /// Divides whole pages into the pieces that an invalidation must drop, in the reverse of the order to use. A page

@@ -7,6 +7,7 @@
 //!
 //! - `name_cache` holds directory entries in this process.
 //! - `ttls` records which names and attributes the kernel may cache, and `sweeps` invalidates them.
+//! - `failed_reads` tells the retry of a failed read-ahead from new read-ahead.
 //! - `locked_pages` records the pages that requests have locked, so that invalidations can go around them.
 //!   `blocked` and `admissions` deal with the requests that still block one.
 //! - `notifications` updates the page cache for requests, and `cached_writers` finds the writes that need it.
@@ -19,6 +20,7 @@ mod admissions;
 mod blocked;
 mod cached_writers;
 mod drop_plan;
+mod failed_reads;
 mod gate;
 mod just_created;
 mod locked_pages;
@@ -71,6 +73,7 @@ pub(crate) struct LeaseState {
     pub(crate) client: OnceLock<Weak<dyn Leases>>,
     pub(crate) gate: SoleMountGate,
     pub(crate) locked_pages: Arc<LockedPages>,
+    pub(crate) failed_reads: failed_reads::FailedReads,
     pub(crate) admissions: Admissions,
     pub(crate) notifications: Arc<Notifications>,
     pub(crate) cached_writers: CachedWriters,

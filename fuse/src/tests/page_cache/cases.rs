@@ -9,12 +9,13 @@ use kos_types::lease::LeasedCache as _;
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Ino, lock};
 
+use super::kernel::Release;
 use super::{Cluster, DEADLINE, Mount, eventually};
 use crate::leases::{WAITING_READ_AHEAD_MAX, page_bytes};
 use crate::tests::Rng;
 
-fn start(maps_direct: bool) -> (Cluster, Ino) {
-    let cluster = Cluster::start(&[maps_direct; 2], 1, &mut Rng::seeded(1));
+fn start(release: Release) -> (Cluster, Ino) {
+    let cluster = Cluster::start(&[release; 2], 1, &mut Rng::seeded(1));
     let ino = cluster.files[0];
     (cluster, ino)
 }
@@ -26,8 +27,8 @@ fn await_lock(mount: &Mount, ino: Ino, index: u64) {
 /// The second mount holds the lease and does not answer, so the leader would have to wait for its session to expire.
 #[test]
 fn flush_does_not_wait_for_requests_that_need_the_lease_of_a_dead_mount() {
-    for maps_direct in [false, true] {
-        let (cluster, ino) = start(maps_direct);
+    for release in [Release::Old, Release::MapsDirect] {
+        let (cluster, ino) = start(release);
         let [here, dead] = &cluster.mounts[..] else { unreachable!() };
         let file = here.open(ino, libc::O_RDWR);
         dead.open(ino, libc::O_RDWR).close().expect("close");
@@ -35,7 +36,7 @@ fn flush_does_not_wait_for_requests_that_need_the_lease_of_a_dead_mount() {
         thread::scope(|scope| {
             scope.spawn(|| file.load(0..8, 1).expect("a page fault"));
             scope.spawn(|| file.write(page_bytes(), b"x").expect("a write"));
-            (0..=u64::from(!maps_direct)).for_each(|index| await_lock(here, ino, index));
+            (0..=u64::from(release == Release::Old)).for_each(|index| await_lock(here, ino, index));
             let (cache, (flushed, flushes)) = (&here.cache, mpsc::channel());
             scope.spawn(move || {
                 cache.flush_all();
@@ -51,7 +52,7 @@ fn flush_does_not_wait_for_requests_that_need_the_lease_of_a_dead_mount() {
 
 #[test]
 fn lease_is_not_returned_before_its_invalidation_has_succeeded() {
-    let (cluster, ino) = start(false);
+    let (cluster, ino) = start(Release::Old);
     let [here, there] = &cluster.mounts[..] else { unreachable!() };
     let reader = here.open(ino, libc::O_RDONLY);
     assert_eq!(reader.load(0..3, 1), Ok(vec![0; 3]));
@@ -65,7 +66,7 @@ fn lease_is_not_returned_before_its_invalidation_has_succeeded() {
 /// The read needs an exclusive lease, which the mount cannot get before it has returned its shared one.
 #[test]
 fn shared_recall_passes_a_read_that_has_outlasted_the_last_writer() {
-    let (cluster, ino) = start(true);
+    let (cluster, ino) = start(Release::MapsDirect);
     let [here, there] = &cluster.mounts[..] else { unreachable!() };
     let (reader, writer) = (here.open(ino, libc::O_RDONLY), here.open(ino, libc::O_WRONLY));
     let other = there.open(ino, libc::O_WRONLY);
@@ -85,7 +86,7 @@ fn shared_recall_passes_a_read_that_has_outlasted_the_last_writer() {
 /// The request is still in the kernel's queue when the cleanup reaches its page, and then waits for the next session.
 #[test]
 fn cleanup_after_a_fence_passes_a_page_whose_read_arrives_late() {
-    let (cluster, ino) = start(true);
+    let (cluster, ino) = start(Release::MapsDirect);
     let here = &cluster.mounts[0];
     let file = here.open(ino, libc::O_RDONLY);
     file.load(page_bytes()..page_bytes() + 8, 1).expect("a page fault");
@@ -104,7 +105,7 @@ fn cleanup_after_a_fence_passes_a_page_whose_read_arrives_late() {
 /// The page is up to date, so the write has not locked it, and programs could read it during the outage.
 #[test]
 fn expiry_drops_the_last_page_of_a_waiting_write() {
-    let (cluster, ino) = start(false);
+    let (cluster, ino) = start(Release::Old);
     let here = &cluster.mounts[0];
     let file = here.open(ino, libc::O_RDWR);
     here.cut(&[]);
@@ -124,7 +125,7 @@ fn expiry_drops_the_last_page_of_a_waiting_write() {
 
 #[test]
 fn waiting_read_ahead_leaves_background_requests_for_write_backs() {
-    let (cluster, ino) = start(false);
+    let (cluster, ino) = start(Release::Old);
     let here = &cluster.mounts[0];
     let file = here.open(ino, libc::O_RDONLY);
     here.cut(&[]);
@@ -141,5 +142,24 @@ fn waiting_read_ahead_leaves_background_requests_for_write_backs() {
         .wait(ino, "reading", |file| file.pages.values().all(|page| page.lock.is_none()).then_some(()));
     assert_eq!(reads.iter().filter(|error| lock(error).is_some()).count(), 9);
     assert_eq!(*lock(&fault), None, "the failure of a single page would reach the program");
+    cluster.stop();
+}
+
+#[test]
+fn refused_read_ahead_of_a_large_folio_gives_the_program_no_error() {
+    let (cluster, ino) = start(Release::LargeFolios);
+    let here = &cluster.mounts[0];
+    let file = here.open(ino, libc::O_RDONLY);
+    here.cut(&[]);
+    for index in 2..WAITING_READ_AHEAD_MAX as u64 + 2 {
+        here.kernel.with_file(ino, |file| file.page(index).lock = Some("a read"));
+        file.request_pages(index..index + 1);
+    }
+    thread::scope(|scope| {
+        let load = scope.spawn(|| file.load(0..8, 2));
+        thread::sleep(Duration::from_millis(200));
+        here.fabric.reconnect();
+        assert_eq!(load.join().expect("no panic"), Ok(vec![0; 8]));
+    });
     cluster.stop();
 }

@@ -8,10 +8,9 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use kos_types::{Ino, SetAttr, SetSize, lock};
 
-use super::kernel::{Kernel, Page, pages_of, to_channel};
+use super::kernel::{Kernel, Page, to_channel};
 use crate::backend::requests::{FuseResult, OpenReply, WriteArgs};
 use crate::kernel_cache::{Backing, CacheMode, no_passthrough};
-use crate::leases::page_bytes;
 
 const ALL_PAGES: Range<u64> = 0..u64::MAX;
 
@@ -35,10 +34,13 @@ pub(super) struct Descriptor {
 }
 
 /// Splits a byte range at page boundaries. Returns each page's number and the part of the page.
-fn pieces(bytes: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
-    pages_of(bytes.clone()).map(move |index| {
-        let start = index * page_bytes();
-        (index, bytes.start.saturating_sub(start) as usize..(bytes.end - start).min(page_bytes()) as usize)
+fn pieces(kernel: &Kernel, bytes: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
+    kernel.pages_of(bytes.clone()).map(move |index| {
+        let start = index * kernel.page_bytes;
+        (
+            index,
+            bytes.start.saturating_sub(start) as usize..(bytes.end - start).min(kernel.page_bytes) as usize,
+        )
     })
 }
 
@@ -74,13 +76,14 @@ impl Descriptor {
     /// Requests pages that the caller has locked. The reply unlocks them. Returns a place for the read's error.
     pub(super) fn request_pages(&self, pages: Range<u64>) -> Arc<Mutex<Option<i32>>> {
         let (kernel, ino, failure) = (Arc::clone(&self.kernel), self.ino, Arc::new(Mutex::new(None)));
-        let (bytes, error) = (pages.start * page_bytes()..pages.end * page_bytes(), Arc::clone(&failure));
+        let (bytes, error) =
+            (pages.start * kernel.page_bytes..pages.end * kernel.page_bytes, Arc::clone(&failure));
         self.kernel.delay();
         self.kernel.send_read((ino, self.handle), bytes, true, move |read| {
             *lock(&error) = read.as_ref().err().copied();
             kernel.delay();
             kernel.with_file(ino, |file| {
-                let mut contents = read.iter().flat_map(|data| data.chunks(page_bytes() as usize));
+                let mut contents = read.iter().flat_map(|data| data.chunks(kernel.page_bytes as usize));
                 for index in pages {
                     let page = file.page(index);
                     (page.data, page.lock) = (contents.next().map(<[u8]>::to_vec), None);
@@ -129,7 +132,7 @@ impl Descriptor {
 
     /// Reads through the mapping.
     pub(super) fn load(&self, bytes: Range<u64>, window: u64) -> FuseResult<Vec<u8>> {
-        let parts = pieces(bytes).map(|(index, part)| {
+        let parts = pieces(&self.kernel, bytes).map(|(index, part)| {
             self.fault((index, window), |page| Some(page.data.as_ref()?[part.clone()].to_vec()))
         });
         Ok(parts.collect::<FuseResult<Vec<_>>>()?.concat())
@@ -137,7 +140,7 @@ impl Descriptor {
 
     /// Writes through the mapping.
     pub(super) fn store(&self, off: u64, mut data: &[u8], window: u64) -> FuseResult<()> {
-        pieces(off..off + data.len() as u64).try_for_each(|(index, part)| {
+        pieces(&self.kernel, off..off + data.len() as u64).try_for_each(|(index, part)| {
             let own = data.split_off(..part.len()).expect("the pieces add up");
             self.fault((index, window), |page| {
                 (page.lock.is_none() && !page.is_written_back).then_some(())?;
@@ -153,7 +156,7 @@ impl Descriptor {
             return self.load(bytes, window);
         }
         if self.kernel.maps_direct {
-            self.kernel.write_back(self.ino, pages_of(bytes.clone()));
+            self.kernel.write_back(self.ino, self.kernel.pages_of(bytes.clone()));
         }
         self.kernel.request("READ", |_, reply| {
             self.kernel.send_read((self.ino, self.handle), bytes, false, to_channel(reply));
@@ -169,7 +172,7 @@ impl Descriptor {
     pub(super) fn write(&self, mut off: u64, mut data: &[u8]) -> FuseResult<()> {
         self.with_inode_lock(|| {
             if self.is_direct && self.kernel.maps_direct {
-                let pages = pages_of(off..off + data.len() as u64);
+                let pages = self.kernel.pages_of(off..off + data.len() as u64);
                 self.kernel.drop_pages(self.ino, pages, &AtomicBool::default());
             }
             if self.is_direct {
@@ -187,7 +190,7 @@ impl Descriptor {
     /// the reply. Returns the number of bytes written.
     fn write_through_cache(&self, off: u64, data: &[u8]) -> FuseResult<usize> {
         let (mut len, mut locked) = (0, None);
-        for (index, part) in pieces(off..off + data.len() as u64) {
+        for (index, part) in pieces(&self.kernel, off..off + data.len() as u64) {
             let own = &data[len..len + part.len()];
             len += own.len();
             locked = self.kernel.wait(self.ino, "locking a page for a write", |file| {
@@ -195,7 +198,7 @@ impl Descriptor {
                 (page.lock.is_none() && !page.is_written_back).then_some(())?;
                 match &mut page.data {
                     Some(cached) => cached[part.clone()].copy_from_slice(own),
-                    None if own.len() as u64 == page_bytes() => page.data = Some(own.to_vec()),
+                    None if own.len() as u64 == self.kernel.page_bytes => page.data = Some(own.to_vec()),
                     None => page.lock = Some("a write"),
                 }
                 let locked = page.lock.map(|_| index);

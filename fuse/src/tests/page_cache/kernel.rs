@@ -1,5 +1,7 @@
 //! A model of the page cache of one Linux mount. It locks pages as fs/fuse/file.c and mm/truncate.c do, and sends
 //! requests to the real request handlers. File sizes are not modelled: programs stay below the smallest size.
+//!
+//! A *page* of the model is a folio, which has the same size throughout one kernel.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,9 +24,14 @@ use crate::tests::Rng;
 
 const WATCH_PERIOD: Duration = Duration::from_millis(1);
 
-/// Returns the numbers of the pages that hold the given bytes.
-pub(super) fn pages_of(bytes: Range<u64>) -> Range<u64> {
-    bytes.start / page_bytes()..bytes.end.div_ceil(page_bytes())
+/// The features of a kernel that matter to the model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    Old,
+    /// Linux 6.6 and later.
+    MapsDirect,
+    /// Linux 7.4 and later.
+    LargeFolios,
 }
 
 #[derive(Default)]
@@ -60,6 +67,7 @@ pub(super) struct Kernel {
     pub(super) handler: RequestHandler<MountFabric>,
     /// Whether this is Linux 6.6 or later.
     pub(super) maps_direct: bool,
+    pub(super) page_bytes: u64,
     files: Mutex<BTreeMap<Ino, File>>,
     changed: Condvar,
     requests: AtomicU64,
@@ -80,16 +88,22 @@ impl<C: FnOnce(FuseResult<Vec<u8>>) + Send + 'static> ReadReply for ReadCallback
 }
 
 impl Kernel {
-    pub(super) fn new(handler: RequestHandler<MountFabric>, maps_direct: bool, delays: Rng) -> Arc<Self> {
+    pub(super) fn new(handler: RequestHandler<MountFabric>, release: Release, delays: Rng) -> Arc<Self> {
         Arc::new(Self {
             handler,
-            maps_direct,
+            maps_direct: release != Release::Old,
+            page_bytes: page_bytes() * if release == Release::LargeFolios { 2 } else { 1 },
             files: Mutex::default(),
             changed: Condvar::new(),
             requests: AtomicU64::new(1),
             delays: Mutex::new(delays),
             rejections: AtomicU64::new(0),
         })
+    }
+
+    /// Returns the numbers of the pages that hold the given bytes.
+    pub(super) const fn pages_of(&self, bytes: Range<u64>) -> Range<u64> {
+        bytes.start / self.page_bytes..bytes.end.div_ceil(self.page_bytes)
     }
 
     /// Sometimes delays the calling thread, as a queue or a busy machine would.
@@ -156,7 +170,7 @@ impl Kernel {
 
     /// Writes back a page that the caller has marked as under write-back.
     fn send_write_back(&self, ino: Ino, index: u64, (handle, data): (u64, Vec<u8>)) {
-        let off = index * page_bytes();
+        let off = index * self.page_bytes;
         let write = WriteArgs { handle, off, data: &data, flags: 0, mapped: true, kill_suidgid: false };
         assert_eq!(self.send_write(ino, write), Ok(data.len() as u32), "the write-back of page {index}");
         self.with_file(ino, |file| file.page(index).is_written_back = false);
@@ -239,7 +253,7 @@ impl KernelCache for Notifier {
         if self.0.rejections.try_update(Ordering::SeqCst, Ordering::SeqCst, count_down).is_ok() {
             return Err(io::Error::from_raw_os_error(libc::ENOMEM));
         }
-        let pages = pages_of(span.start..span.end);
+        let pages = self.0.pages_of(span.start..span.end);
         let (kernel, is_blocked) = (Arc::clone(&self.0), Arc::new(AtomicBool::new(false)));
         let (blocks, (running, ended)) = (Arc::clone(&is_blocked), mpsc::channel::<()>());
         let invalidation = thread::spawn(move || {

@@ -21,13 +21,12 @@ use kos_types::lease::Leases;
 use kos_types::{Ino, SetAttr, SetSize};
 
 use self::descriptor::Descriptor;
-use self::kernel::{Kernel, Notifier};
+use self::kernel::{Kernel, Notifier, Release};
 use self::link::{LIMITS, Leader, MountFabric};
 use self::programs::{Program, SIZE_MIN, Slot};
 use super::{Rng, arena, create};
 use crate::backend::requests::RequestHandler;
 use crate::fs::{CacheThreads, Fs, KernelCaches, MountCache};
-use crate::leases::page_bytes;
 
 /// Anything that takes longer counts as a hang.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -51,7 +50,8 @@ struct Mount {
 }
 
 impl Mount {
-    fn start(leader: &Arc<Leader>, maps_direct: bool, delays: Rng) -> Self {
+    fn start(leader: &Arc<Leader>, release: Release, delays: Rng) -> Self {
+        let maps_direct = release != Release::Old;
         let fabric = MountFabric::connect(leader);
         let mut fs = Fs::new(Arc::clone(&fabric), Vec::new(), arena());
         fs.is_client_mount = true;
@@ -59,7 +59,7 @@ impl Mount {
         fs.direct_writes.store(maps_direct, Ordering::Relaxed);
         let fs = Arc::new(fs);
         let handler = RequestHandler::new(Arc::clone(&fs), |request| panic!("request {request} hung"), || ());
-        let kernel = Kernel::new(handler, maps_direct, delays);
+        let kernel = Kernel::new(handler, release, delays);
         let caches =
             Arc::new(KernelCaches { fs: Arc::clone(&fs), kernel: Arc::new(Notifier(Arc::clone(&kernel))) });
         let cache = Arc::new(MountCache { fs: Arc::clone(&fs), caches: Arc::clone(&caches) });
@@ -95,7 +95,8 @@ impl Mount {
     fn await_dropped_pages(&self, ino: Ino) {
         self.kernel.wait(ino, "dropping the pages after the session's expiry", |file| {
             let is_being_written = |index: u64| {
-                file.writing.start <= index * page_bytes() && (index + 1) * page_bytes() <= file.writing.end
+                file.writing.start <= index * self.kernel.page_bytes
+                    && (index + 1) * self.kernel.page_bytes <= file.writing.end
             };
             let mut readable = file.pages.iter().filter(|(_, page)| page.data.is_some());
             // A modified page cannot be dropped while a truncation blocks its write-back.
@@ -114,11 +115,11 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a mount for each of the `kernels`, which say whether the kernel can map direct descriptors.
-    fn start(kernels: &[bool], files: usize, rng: &mut Rng) -> Self {
+    /// Starts a mount for each of the `kernels`.
+    fn start(kernels: &[Release], files: usize, rng: &mut Rng) -> Self {
         let leader = Leader::start();
         let mounts: Vec<_> =
-            kernels.iter().map(|&is_new| Mount::start(&leader, is_new, rng.split())).collect();
+            kernels.iter().map(|&release| Mount::start(&leader, release, rng.split())).collect();
         let fs = &mounts[0].kernel.handler.fs;
         let files: Vec<_> = (0..files).map(|nth| create(fs, &format!("file-{nth}"))).collect();
         for &ino in &files {
@@ -160,12 +161,14 @@ fn cause_outage(cluster: &Cluster, events: &AtomicU64, rng: &mut Rng) {
 }
 
 fn run_round(rng: &mut Rng) {
-    let kernels: Vec<_> = (0..2 + rng.below(2)).map(|_| rng.below(2) == 0).collect();
+    let kernels: Vec<_> = (0..2 + rng.below(2))
+        .map(|_| [Release::Old, Release::MapsDirect, Release::LargeFolios][rng.below(3)])
+        .collect();
     let (files, has_outages, has_flushes, writes) =
         (1 + rng.below(2), rng.below(2) == 0, rng.below(2) == 0, rng.below(4));
     let (writes_mapped, writes_plain) = (writes != 0, writes != 1);
     eprintln!(
-        "new kernels {kernels:?}, {files} files, outages {has_outages}, flushes {has_flushes}, \
+        "kernels {kernels:?}, {files} files, outages {has_outages}, flushes {has_flushes}, \
          mapped writes {writes_mapped}, plain writes {writes_plain}"
     );
     let cluster = Cluster::start(&kernels, files, rng);
