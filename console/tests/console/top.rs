@@ -87,7 +87,10 @@ fn top_cancels_job_by_keyboard_and_restores_terminal() {
     terminal.wait_for_text(" j k mo\n");
     terminal.tmux(&["resize-window", "-x", "60", "-y", "12"]);
     terminal.wait_for_text("1 Over  2 Stor");
-    assert!(!terminal.wait_for_text("The node is up").contains("minutes"));
+    // The page keeps its previous layout until it has been loaded again.
+    kos_tests::wait_for("a page without charts", || {
+        !terminal.wait_for_text("The node is up").contains("minutes")
+    });
 
     let piped = expect(node.command("bob", "kos").arg("top").env("LC_ALL", "C"));
     assert!(
