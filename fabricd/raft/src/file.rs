@@ -73,6 +73,13 @@ pub(crate) fn read(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     StoredFiles::in_dir(dir).map(|found| found.draft.or(found.current))
 }
 
+/// Makes the state that [`read`] returns durable, without needing free space.
+pub(crate) fn sync(dir: &Path) -> io::Result<()> {
+    let sync = |path: &Path| File::open(path)?.sync_all();
+    [DRAFT, RAFT_STATE_FILE].iter().try_for_each(|name| ignore_not_found(sync(&dir.join(name))))?;
+    sync(dir)
+}
+
 /// Writes `raft.json`. There must be only one writer for each directory.
 pub(crate) struct StateFileWriter {
     dir: PathBuf,

@@ -86,6 +86,19 @@ impl RaftLog {
         Ok(Self::with(dir, state.transpose()?.unwrap_or_default()))
     }
 
+    /// Opens the log for a Raft node that starts. openraft treats a vote that it has read as durable, but the previous
+    /// process may have been killed before it synced that vote.
+    pub(crate) fn open_durably(dir: &Path) -> io::Result<Self> {
+        let log = Self::open(dir)?;
+        let has_voted = lock(&log.state).vote.is_some();
+        match has_voted.then(|| log.write()) {
+            // A full Btrfs or ZFS filesystem cannot even overwrite a file.
+            Some(Err(e)) if e.kind() == ErrorKind::StorageFull => file::sync(dir)?,
+            written => written.unwrap_or(Ok(()))?,
+        }
+        Ok(log)
+    }
+
     fn with(dir: &Path, state: PersistentState) -> Self {
         Self {
             state: Arc::new(Mutex::new(state)),

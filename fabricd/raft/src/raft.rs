@@ -112,7 +112,7 @@ impl Raft {
         transport: Arc<dyn crate::RaftTransport>,
         events: Sender<RaftEvent>,
     ) -> Result<Self> {
-        let log = RaftLog::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
+        let log = RaftLog::open_durably(dir).map_err(|e| Error::io("open the Raft state", &e))?;
         let learner = Learner::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
         let record = SharedClusterState::default();
         let mut builder = Builder::new_multi_thread();
@@ -295,8 +295,9 @@ impl Raft {
         });
     }
 
-    /// Returns the Raft voters, as far as this machine knows. During a membership change, returns the voters
-    /// from before the change. Raft still needs a majority of those old voters until the change is complete.
+    /// Returns the Raft voters, as far as this machine knows. A change of a single voter takes one step, and shows here
+    /// as soon as it is logged, before it is committed. A larger change passes through a joint membership, during which
+    /// this returns the old voters, because Raft still needs a majority of them.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         voter_sets(&self.core()).into_iter().take(1).flatten().map(|node| NodeId(node as u16)).collect()

@@ -41,6 +41,15 @@ fn storage_passes_the_openraft_suite() {
 }
 
 #[test]
+fn vote_that_was_only_read_becomes_durable_at_startup() {
+    let (dir, vote) = (tempfile::tempdir().expect("a directory"), Vote::new(6, 2));
+    RaftLog::open_durably(dir.path()).expect("a log");
+    assert!(!dir.path().join(RAFT_STATE_FILE).exists(), "a new node has no state");
+    runtime().block_on(RaftLog::open(dir.path()).expect("a log").save_vote(&vote)).expect("saves");
+    assert!(RaftLog::open_durably(dir.path()).expect("a log").is_durable(vote, None));
+}
+
+#[test]
 fn flipped_bit_is_detected_or_harmless() {
     let (dir, runtime) = (tempfile::tempdir().expect("a directory"), runtime());
     let (path, vote) = (dir.path().join(RAFT_STATE_FILE), Vote::new(6, 2));
