@@ -17,6 +17,7 @@ TEST_DEPS += shellcheck# lints shell scripts
 TEST_DEPS += python3-venv# installs ruff and mypy, and the Python tools of the long suites
 TEST_DEPS += strace# stalls one thread of the daemon
 TEST_DEPS += e2fsprogs# the disks of simulated machines
+TEST_DEPS += xfsprogs btrfs-progs# other filesystems for shards
 FULL_DEPS += fio# verified random overwrites
 FULL_DEPS += stress-ng# filesystem stressors
 FULL_DEPS += nftables# a cable that loses some of what goes over it

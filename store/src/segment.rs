@@ -3,9 +3,11 @@
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use kos_types::limits::BLOCK_BYTES;
+use rustix::fs::{FallocateFlags, fallocate, fstatfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev, retry_on_intr};
 
 use crate::limits::WRITE_PARTS_MAX;
@@ -77,6 +79,44 @@ pub(crate) fn punch(file: &File, at: u64, len: u64) -> io::Result<()> {
     }
 }
 
+/// What a filesystem needs so that punching a hole frees space.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct HoleRules {
+    /// The bytes to leave unwritten after each append. Btrfs joins adjacent writes into one extent, which it frees
+    /// only as a whole.
+    pub(crate) gap: u64,
+    /// The size of a page, if the filesystem is a tmpfs whose pages hold several blocks.
+    pub(crate) shared_page: Option<u64>,
+}
+
+impl HoleRules {
+    pub(crate) fn of(dir: &File) -> io::Result<Self> {
+        let (found, block) = (fstatfs(dir)?, BLOCK_BYTES as u64);
+        let unit = found.f_bsize.unsigned_abs().max(block);
+        Ok(match found.f_type {
+            // This gap contains a whole sector, wherever it starts.
+            libc::BTRFS_SUPER_MAGIC => Self { gap: 2 * unit - block, shared_page: None },
+            libc::TMPFS_MAGIC if unit > block => Self { gap: 0, shared_page: Some(unit) },
+            _ => Self::default(),
+        })
+    }
+}
+
+/// Frees the pages at both ends of a punched range if they hold only zeros. A hole that covers part of a page merely
+/// zeroes that part. No write to the file may run meanwhile.
+pub(crate) fn punch_zero_pages(file: &File, at: u64, len: u64, page: u64) -> io::Result<()> {
+    let size = file.metadata()?.len();
+    for start in [at, at + len - 1].map(|offset| offset - offset % page) {
+        let mut bytes = vec![0; size.saturating_sub(start).min(page) as usize];
+        // Reading does not allocate a page that is already a hole.
+        file.read_exact_at(&mut bytes, start)?;
+        if bytes.iter().all(|&byte| byte == 0) {
+            punch(file, start, page)?;
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,6 +138,20 @@ mod tests {
         ] {
             assert_eq!(number(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn large_page_is_freed_when_only_zeros_remain() {
+        const PAGE: u64 = 64 << 10;
+        let file =
+            File::from(rustix::fs::memfd_create("pages", rustix::fs::MemfdFlags::CLOEXEC).expect("a file"));
+        // The freed range spans two pages, and the second still has a live byte.
+        write(&file, &[&vec![0; 2 * PAGE as usize - 1], &[7]], 0).expect("writes");
+        punch_zero_pages(&file, PAGE - 4096, 8192, PAGE).expect("punches");
+        assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0)), Ok(PAGE));
+        let mut last = [0];
+        file.read_exact_at(&mut last, 2 * PAGE - 1).expect("reads");
+        assert_eq!(last, [7]);
     }
 
     #[test]

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use kos_types::limits::BLOCK_BYTES;
@@ -16,6 +16,7 @@ use rustix::io::Errno;
 
 use crate::fd_cache::FdCache;
 use crate::group_sync::ShardDirSync;
+use crate::segment::HoleRules;
 use crate::spare_ranges::SpareRanges;
 use crate::write_behind::WriteBehind;
 use crate::{Location, fault, lock, segment};
@@ -95,9 +96,12 @@ fn gaps(mut live: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
 #[derive(Debug)]
 pub(crate) struct SegmentLog {
     dir: PathBuf,
-    /// The device number of the directory's filesystem.
+    /// Identifies the directory's disk.
     pub(crate) device: u64,
     segment_bytes: u64,
+    holes: HoleRules,
+    /// Writes share this lock. Freeing a page that several shards have used needs it exclusively.
+    pages: RwLock<()>,
     flush: ShardDirSync,
     pub(crate) write_behind: Arc<WriteBehind>,
     fds: FdCache,
@@ -154,13 +158,16 @@ impl SegmentLog {
             spares: SpareRanges::default(),
             segments: found.files.iter().map(segment).collect(),
         };
-        let device =
-            dir_file.metadata().map_err(|e| Error::io(&format!("open {}", dir.display()), &e))?.dev();
+        let failed = |e| Error::io(&format!("open {}", dir.display()), &e);
+        let device = kos_types::mounts::disk_of(&dir).map_err(failed)?;
+        let holes = HoleRules::of(&dir_file).map_err(failed)?;
         let log = Self {
             write_behind: WriteBehind::new(dir.clone()),
             dir,
             device,
             segment_bytes,
+            holes,
+            pages: RwLock::default(),
             flush: ShardDirSync::new(dir_file),
             fds: FdCache::new(fds_max),
             state: Mutex::new(state),
@@ -215,7 +222,7 @@ impl SegmentLog {
             return self.overwrite(location, parts);
         }
         let (file, location) = self.reserve(len)?;
-        let written = fault::at(fault::APPEND).and_then(|()| segment::write(&file, parts, location.offset));
+        let written = fault::at(fault::APPEND).and_then(|()| self.write(&file, parts, location));
         match written {
             Ok(()) => {
                 self.flush.record_write(&file);
@@ -226,18 +233,30 @@ impl SegmentLog {
                 // Free the blocks of the failed append by punching a hole. If that fails too, they are freed
                 // when the segment is deleted.
                 let _ = segment::punch(&file, location.offset, len);
-                lock(&self.state).unreserve(location);
+                lock(&self.state).unreserve(location, self.holes.gap);
                 self.finish_io(location, false);
                 Err(Error::io(&format!("append to {}", self.dir.display()), &e))
             }
         }
     }
 
+    fn write(&self, file: &File, parts: &[&[u8]], location: Location) -> io::Result<()> {
+        let _shared = self.pages.read().unwrap_or_else(PoisonError::into_inner);
+        segment::write(file, parts, location.offset)
+    }
+
+    fn punch_in(&self, file: &File, Location { offset, len, .. }: Location) -> io::Result<()> {
+        segment::punch(file, offset, len)?;
+        let Some(page) = self.holes.shared_page else { return Ok(()) };
+        let _exclusive = self.pages.write().unwrap_or_else(PoisonError::into_inner);
+        segment::punch_zero_pages(file, offset, len, page)
+    }
+
     /// Writes new data into a spare range. Such ranges exist only in memory, so there is nothing to sync.
     fn overwrite(&self, location: Location, parts: &[&[u8]]) -> Result<Location> {
         let path = segment::path(&self.dir, location.segment);
         let file = fault::at(fault::APPEND).and_then(|()| File::options().write(true).open(&path));
-        match file.and_then(|file| segment::write(&file, parts, location.offset)) {
+        match file.and_then(|file| self.write(&file, parts, location)) {
             Ok(()) => {
                 self.finish_io(location, true);
                 Ok(location)
@@ -340,8 +359,8 @@ impl SegmentLog {
     fn punch(&self, location: Location) -> Result<()> {
         let path = segment::path(&self.dir, location.segment);
         let punched = fault::at(fault::FREE)
-            .and_then(|()| File::options().write(true).open(&path))
-            .and_then(|file| segment::punch(&file, location.offset, location.len))
+            .and_then(|()| File::options().read(true).write(true).open(&path))
+            .and_then(|file| self.punch_in(&file, location))
             .map_err(|e| Error::io(&format!("free in {}", path.display()), &e));
         let gone = punched.as_ref().map_or_else(|e| e.kind() == Kind::NotFound, |()| true);
         self.finish_io(location, !gone);
@@ -363,7 +382,7 @@ impl SegmentLog {
     /// Reserves `len` bytes for an append, and starts a new segment if they do not fit in the active one.
     fn reserve(&self, len: u64) -> Result<(Arc<File>, Location)> {
         loop {
-            if let Some(reserved) = lock(&self.state).reserve(len, self.segment_bytes) {
+            if let Some(reserved) = lock(&self.state).reserve(len, self.segment_bytes, self.holes.gap) {
                 return Ok(reserved);
             }
             let dead = self.roll(len)?;
@@ -442,21 +461,21 @@ impl SegmentTable {
         self.active.is_some() && self.newest_end() + len <= segment_bytes
     }
 
-    /// Reserves `len` bytes at the end of the active segment, if they fit.
-    fn reserve(&mut self, len: u64, segment_bytes: u64) -> Option<(Arc<File>, Location)> {
+    /// Reserves `len` bytes at the end of the active segment, if they fit, and skips `gap` bytes after them.
+    fn reserve(&mut self, len: u64, segment_bytes: u64, gap: u64) -> Option<(Arc<File>, Location)> {
         let file = self.active.as_ref().filter(|_| self.has_space(len, segment_bytes)).map(Arc::clone)?;
         let number = self.next - 1;
         let segment = self.segments.get_mut(&number).expect("the active segment is listed");
         let location = Location { segment: number, offset: segment.end, len };
-        segment.end += len;
+        segment.end += len + gap;
         segment.pending += 1;
         Some((file, location))
     }
 
     /// Makes the range of a failed append available again, unless a later range has already been reserved.
-    fn unreserve(&mut self, location: Location) {
+    fn unreserve(&mut self, location: Location, gap: u64) {
         let segment = self.segments.get_mut(&location.segment).expect("pending, so not deleted");
-        if segment.end == location.offset + location.len {
+        if segment.end == location.offset + location.len + gap {
             segment.end = location.offset;
         }
     }

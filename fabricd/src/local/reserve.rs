@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use kos_rpc::Disks;
 use kos_rpc::cluster_files::REPLICA_DIR;
+use kos_types::mounts::disk_of;
 use kos_types::state_files::METADATA_DIR;
 use kos_types::{Error, Kind, Result, ignore_not_found, lock};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -61,7 +62,7 @@ pub(crate) fn check_growth(dir: &Path) -> Result<()> {
         let reserves = RESERVES.read().unwrap_or_else(PoisonError::into_inner);
         reserves.values().filter(|reserve| reserve.is_depleted).map(|reserve| reserve.device).collect()
     };
-    if !depleted.is_empty() && fs::metadata(dir).is_ok_and(|dir| depleted.contains(&dir.dev())) {
+    if !depleted.is_empty() && disk_of(dir).is_ok_and(|disk| depleted.contains(&disk)) {
         return Err(Error::new(Kind::NoSpace, "metadata: the disk is full; delete files or snapshots"));
     }
     Ok(())
@@ -168,7 +169,7 @@ fn measure(data_dir: &Path) -> io::Result<Option<(u64, DiskSpace)>> {
         old_logs: old_logs(data_dir)?.iter().map(|(_, file)| file.len()).sum(),
         ballast: ballast.iter().map(|(_, file)| file.len()).sum(),
     };
-    Ok(Some((fs::metadata(data_dir)?.dev(), space)))
+    Ok(Some((disk_of(data_dir)?, space)))
 }
 
 /// Returns the size of the tables that a flush or compaction is writing. They are newer than the manifest, which

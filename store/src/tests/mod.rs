@@ -1,11 +1,13 @@
 //! Tests of the store's public interface on real temporary directories. This file has the shared helpers. The
-//! tests are in three modules:
+//! tests are in these modules:
 //! - `contents` covers normal operation.
 //! - `failures` covers faulty disks.
+//! - `filesystems` covers the differences between ext4, XFS and Btrfs.
 //! - `threads` covers concurrency.
 
 mod contents;
 mod failures;
+mod filesystems;
 mod threads;
 
 use std::fs;

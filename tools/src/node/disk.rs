@@ -15,6 +15,7 @@ use crate::process::mounts;
 use kos_rpc::disks::Disk;
 use kos_rpc::{Disks, first_dir};
 use kos_types::limits::SHARD_DIRS_MAX;
+use kos_types::mounts::disk_of;
 use rustix::fs::statvfs;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt as _;
@@ -318,7 +319,7 @@ fn check_drainable(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
 /// Checks that the node's other disks have space for the data in `dir`. In a cluster, a lack of space causes only a
 /// warning, because draining a failing disk still keeps new data away from it.
 fn check_drain_space(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
-    let space = |dir: &Path| Some((dir.metadata().ok()?.dev(), space(dir)?.1));
+    let space = |dir: &Path| Some((disk_of(dir).ok()?, space(dir)?.1));
     let Some((own, _)) = space(dir) else { return Ok(()) };
     let used = disks.all().iter().filter(|disk| disk.is_active() && disk.dir != dir);
     let mut free: Vec<_> = used.filter_map(|disk| space(&disk.dir)).collect();

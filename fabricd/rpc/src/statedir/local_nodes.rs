@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use kos_types::NodeId;
+use kos_types::mounts::disk_of;
 
 use crate::statedir::cluster_files::JOINED;
 
@@ -45,7 +45,7 @@ pub fn devices(state: &Path) -> io::Result<BTreeMap<NodeId, u64>> {
         nodes.insert(NodeId::FIRST, main.to_owned());
     }
     // A node whose directory is unreadable reports that itself when it starts.
-    Ok(nodes.into_iter().filter_map(|(node, dir)| Some((node, fs::metadata(dir).ok()?.dev()))).collect())
+    Ok(nodes.into_iter().filter_map(|(node, dir)| Some((node, disk_of(&dir).ok()?))).collect())
 }
 
 /// Returns this machine's nodes that share a filesystem with an earlier node. A metadata replica on such a node would

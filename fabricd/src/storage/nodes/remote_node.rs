@@ -1,11 +1,10 @@
 //! The leader's connection to one node that stores shards, and its view of that node's health.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use std::{fmt, fs};
 
 use kos_core::flapping::OutageHistory;
 use kos_rpc::TierTraffic;
@@ -120,7 +119,7 @@ impl RemoteNode {
     ) -> Result<Self> {
         Ok(Self {
             client: ShardClient::new(NodeId(member.id), member.addr, identity)?.with_leader(leadership),
-            device: member.state.as_ref().and_then(|state| Some(fs::metadata(state).ok()?.dev())),
+            device: member.state.as_ref().and_then(|state| kos_types::mounts::disk_of(state).ok()),
             is_local: member.state.is_some(),
             cluster_ids: cluster_ids.to_vec(),
             is_rival: AtomicBool::new(false),
