@@ -7,6 +7,8 @@
   any_errors_fatal: true
   vars:
     founder: "{{ groups.kosfs[0] }}"
+    founder_listen: "{{ '--listen=' ~ hostvars[founder].kosfs_address | quote if hostvars[founder].kosfs_address is defined else '' }}"
+    own_listen: "{{ '--listen=' ~ kosfs_address | quote if kosfs_address is defined else '' }}"
     data_dirs: "{{ [kosfs_config.state | default('/var/lib/kosfs')] | flatten }}"
   tasks:
     - name: Look for an installed package
@@ -61,7 +63,7 @@
       when: not is_member and inventory_hostname != founder
       block:
         - name: Create a token
-          ansible.builtin.command: kos init --json
+          ansible.builtin.command: kos init --json {{ founder_listen }}
           delegate_to: "{{ founder }}"
           throttle: 1
           register: invitation
@@ -70,7 +72,9 @@
         # `kos down` hands the processes over to systemd, which would otherwise end them with this login at shutdown.
         - name: Join
           ansible.builtin.shell:
-            cmd: kos join --token-file - {{ (invitation.stdout | from_json).address | quote }} && kos down && systemctl start kosfs
+            cmd: >-
+              kos join {{ own_listen }} --token-file - {{ (invitation.stdout | from_json).address | quote }}
+              && kos down && systemctl start kosfs
             stdin: "{{ (invitation.stdout | from_json).token }}"
           throttle: 1
 

@@ -2,6 +2,9 @@
 kosfs:
   hosts:
     gpu1:
+      # The address that the cluster uses for a machine. The first machine's defaults to that of its default route, and the others
+      # default to their addresses on the same network.
+      # kosfs_address: 10.1.0.1
     gpu2:
     gpu3:
   vars:

@@ -11,7 +11,7 @@ use crate::node::up;
 use kos_rpc::limits::PORT;
 use kos_rpc::{GuestRights, JoinToken, request_token};
 use serde_json::json;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,14 +29,30 @@ pub(crate) fn run(args: &cli::Init) -> Outcome {
         return invite(args, &node, &joined);
     }
     let before = nodes::cluster(&node)?.listen;
-    let listen = args.listen.or(before).unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, PORT).into());
+    let found = address::all_external();
+    let any: IpAddr = if found.first().is_some_and(IpAddr::is_ipv6) {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    };
+    let listen = args.listen.or(before).unwrap_or_else(|| (any, PORT).into());
     let given = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
-    let host = given.or_else(address::external).ok_or_else(|| {
+    let host = given.or_else(|| found.first().copied()).ok_or_else(|| {
         Failure::new(
             "this machine has no address that other machines can reach; give one with: kos init --listen ADDRESS",
         )
     })?;
     up::run(&args.up)?;
+    if let (None, [_, others @ ..]) = (given, &found[..])
+        && !others.is_empty()
+    {
+        let others: Vec<_> = others.iter().map(IpAddr::to_string).collect();
+        print_line(format_args!(
+            "the cluster will use this machine's address {host}; to use {} instead, run `kos init --listen ADDRESS` \
+             before a machine joins",
+            others.join(" or ")
+        ));
+    }
     if let Some(joined) = LocalMembership::load(&node)? {
         let joined = joined.listen_on(&node, SocketAddr::new(host, listen.port()), given.is_none())?;
         return invite(args, &node, &joined);
