@@ -9,6 +9,7 @@ mod finding;
 mod probes;
 mod setup;
 mod swap;
+mod updatedb;
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{Exit, Failure, Outcome, print_line};
@@ -84,6 +85,7 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
         findings.extend(checks::features(probe).chain(checks::ports(probe)));
     }
     findings.extend(swap::check(&host));
+    findings.extend(updatedb::check(&host));
     let findings = finding::merge(findings);
     print_line(if args.json { format!("{:#}", json!(findings)) } else { finding::text(&findings) });
     mount?;

@@ -56,6 +56,8 @@ impl LocalMembership {
 
     /// Restarts this machine's processes whenever they exit, until the filesystem is unmounted.
     pub(crate) fn supervise(&self, data_dir: &DataDir) -> Outcome {
+        // If Linux killed the main process, systemd would stop the whole service.
+        kos_types::survival::protect_daemon();
         notify_systemd("READY=1");
         while self.is_mounted()? {
             let data_dir = &data_dir.current()?;
