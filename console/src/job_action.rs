@@ -1,16 +1,15 @@
 //! Submits, controls and removes jobs, with the same file operations that a user would run in a shell.
 
 use crate::response::{HttpError, HttpResult};
-use crate::source::{MountAccess, bytes};
+use crate::source::MountAccess;
 use axum::http::StatusCode;
-use kos_types::limits::JOB_SPEC_BYTES_MAX;
 use kos_view::status::StatusFields;
 use rustix::fs::{AtFlags, OFlags, readlinkat, unlinkat};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::IntoRawFd;
-use std::os::unix::fs::MetadataExt;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -32,7 +31,7 @@ pub(crate) enum JobAction {
         text: Vec<u8>,
         is_private: bool,
     },
-    Resubmit(u64),
+    Rerun(u64),
     Cancel(u64),
     Suspend(u64),
     Resume(u64),
@@ -43,14 +42,14 @@ pub(crate) enum JobAction {
 impl JobAction {
     /// Parses the verb in a URL, such as `cancel`, into an action on job `id`.
     pub(crate) fn from_verb(verb: &str, id: u64) -> Option<Self> {
-        let all = [Self::Resubmit, Self::Cancel, Self::Suspend, Self::Resume, Self::Move, Self::Remove];
+        let all = [Self::Rerun, Self::Cancel, Self::Suspend, Self::Resume, Self::Move, Self::Remove];
         all.into_iter().map(|action| action(id)).find(|change| change.verb() == verb)
     }
 
     pub(crate) const fn verb(&self) -> &'static str {
         match self {
             Self::Submit { .. } => "submit",
-            Self::Resubmit(_) => "again",
+            Self::Rerun(_) => "again",
             Self::Cancel(_) => "cancel",
             Self::Suspend(_) => "suspend",
             Self::Resume(_) => "resume",
@@ -63,7 +62,7 @@ impl JobAction {
     pub(crate) fn target(&self) -> String {
         match self {
             Self::Submit { name, .. } => name.chars().take(NAME_BYTES_MAX).collect(),
-            Self::Resubmit(id)
+            Self::Rerun(id)
             | Self::Cancel(id)
             | Self::Suspend(id)
             | Self::Resume(id)
@@ -73,7 +72,7 @@ impl JobAction {
     }
 
     pub(crate) const fn creates_job(&self) -> bool {
-        matches!(self, Self::Submit { .. } | Self::Resubmit(_))
+        matches!(self, Self::Submit { .. })
     }
 
     /// Performs the action, and returns the ID of the job that was created or changed.
@@ -82,7 +81,7 @@ impl JobAction {
         source.dir("jobs")?;
         match *self {
             Self::Submit { ref name, ref text, is_private: closed } => submit_job(source, name, text, closed),
-            Self::Resubmit(id) => resubmit(source, id),
+            Self::Rerun(id) => rerun(source, id),
             Self::Cancel(id) => cancel(source, id),
             Self::Suspend(id) => write_ctl(source, id, "suspend"),
             Self::Resume(id) => write_ctl(source, id, "resume"),
@@ -140,7 +139,11 @@ fn write_ctl(source: &MountAccess, id: u64, verb: &str) -> HttpResult<u64> {
 fn remove(source: &MountAccess, id: u64) -> HttpResult<u64> {
     // Check that the caller may control the job, by opening its `ctl` file for writing. Without this check,
     // an unauthorized removal could delete some of the job's files and then fail.
-    source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(job_error(id))?;
+    match source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0) {
+        // The caller owns the job, but has left one of its groups. That forbids only a rerun.
+        Err(e) if Errno::from_io_error(&e) == Some(Errno::PERM) => {}
+        opened => drop(opened.map_err(job_error(id))?),
+    }
     if !status(source, id)?.has_ended() {
         return Err(HttpError::new(
             StatusCode::CONFLICT,
@@ -150,18 +153,22 @@ fn remove(source: &MountAccess, id: u64) -> HttpResult<u64> {
     fs::remove_dir_all(source.mount.join(format!("jobs/{id}"))).map(|()| id).map_err(job_error(id))
 }
 
-fn resubmit(source: &MountAccess, id: u64) -> HttpResult<u64> {
+fn rerun(source: &MountAccess, id: u64) -> HttpResult<u64> {
     let status = status(source, id)?;
-    // Only the owner may resubmit a job, because the new job runs as the requester. Otherwise one click by
-    // root would run another user's script with root privileges.
     if Some(status.count("uid")) != source.uid.map(u64::from) {
         return Err(HttpError::new(StatusCode::FORBIDDEN, format!("Only its owner can run job {id} again.")));
     }
-    let spec = source.open(&format!("jobs/{id}/spec")).map_err(job_error(id))?;
-    let closed = source.dir(&format!("jobs/{id}")).map_err(job_error(id))?.0.metadata()?.mode() & 0o004 == 0;
-    let name = Some(status.display("name")).filter(|name| name_error(name).is_none());
-    let name = name.unwrap_or_else(|| format!("again-{id}"));
-    submit_job(source, &name, &bytes(&spec, JOB_SPEC_BYTES_MAX as u64)?, closed)
+    let mut ctl = source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(job_error(id))?;
+    match ctl.write_all(b"rerun") {
+        Err(e) if e.kind() == ErrorKind::InvalidInput => Err(HttpError::new(
+            StatusCode::CONFLICT,
+            format!(
+                "Job {id} cannot run again. It must have ended, must not be a service or an actor, and must not depend \
+                 on a job that has failed."
+            ),
+        )),
+        written => written.map(|()| id).map_err(job_error(id)),
+    }
 }
 
 /// Returns an error message if `name` is not valid as the name of a job file.

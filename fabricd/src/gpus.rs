@@ -101,6 +101,9 @@ fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
                 Err(NvmlError::NotSupported) => 0,
                 memory => memory?.total,
             },
+            numa_node: device.pci_info().ok().and_then(|pci| {
+                sysfs::numa_node(&format!("{:04x}:{:02x}:{:02x}.0", pci.domain, pci.bus, pci.device))
+            }),
         };
         // Most models do not support MIG, so an error counts as MIG being off.
         Ok((gpu, device.mig_mode().is_ok_and(|mode| mode.current != 0)))

@@ -132,11 +132,10 @@ pub fn share_lines(shares: Vec<ShareUsage>) -> String {
 
 /// The device a directory is on, as mount(8) shows it.
 fn device(dir: &Path) -> io::Result<String> {
-    let dev = fs::metadata(dir)?.dev();
-    let (major, minor) = (major(dev), minor(dev));
-    let mount = kos_types::mounts::all()?.into_iter().find(|mount| mount.device == (major, minor));
-    Ok(mount
-        .map_or_else(|| format!("{major}:{minor}"), |mount| kos_types::printable(&mount.source).into_owned()))
+    let (table, dev) = (kos_types::mounts::table()?, fs::metadata(dir)?.dev());
+    let mount = kos_types::mounts::containing(&table, &dir.canonicalize()?);
+    let number = || format!("{}:{}", major(dev), minor(dev));
+    Ok(mount.map_or_else(number, |mount| kos_types::printable(&mount.source).into_owned()))
 }
 
 /// Renders the `disks` file, with one paragraph for each shard directory.
@@ -194,7 +193,7 @@ pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &s
     let selected = workers.status().into_iter().filter(|worker| includes_worker(&worker.name));
     for info in selected.filter_map(|worker| workers.info(&worker.name)) {
         let devices = workers.devices(&info.name);
-        for Gpu { minor, vendor, uuid, model, mem_bytes } in &info.machine.gpus {
+        for Gpu { minor, vendor, uuid, model, mem_bytes, .. } in &info.machine.gpus {
             let _ = writeln!(text, "gpu {minor}\nworker {}\nmodel {model}\nuuid {uuid}", info.name);
             let _ = writeln!(text, "bytes_total {mem_bytes}\nvendor {}", vendor.name());
             if let Some(out) = devices.gpus_out.iter().find(|out| out.minor == *minor) {

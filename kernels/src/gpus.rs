@@ -76,12 +76,15 @@ pub struct Gpu {
     /// The GPU's maker.
     #[serde(default)]
     pub vendor: GpuVendor,
-    /// The GPU's identifier in `CUDA_VISIBLE_DEVICES`, or the PCI address of another vendor's GPU.
+    /// The GPU's UUID, or the PCI address of another vendor's GPU.
     pub uuid: String,
     /// The GPU's model name.
     pub model: String,
     /// The size of the GPU's memory, or 0 if it is unknown.
     pub mem_bytes: u64,
+    /// The NUMA node to which the GPU is attached, if Linux knows it.
+    #[serde(default)]
+    pub numa_node: Option<u32>,
 }
 
 impl Gpu {
@@ -95,8 +98,14 @@ impl Gpu {
 
 /// Chooses free GPUs for a task. `task.gpus` lists the candidates before the call, and only the chosen GPUs
 /// afterwards. GPUs that already have the task's input files in memory are preferred. Also sets
-/// the environment variables that describe the GPUs to the task.
-pub(crate) fn assign(task: &mut Task, running: &[&Task], sandbox_config: &SandboxConfig) -> io::Result<()> {
+/// the environment variables that describe the GPUs to the task. `hides_others` says that the sandbox shows only the
+/// chosen GPUs.
+pub(crate) fn assign(
+    task: &mut Task,
+    running: &[&Task],
+    sandbox_config: &SandboxConfig,
+    hides_others: bool,
+) -> io::Result<()> {
     let wanted = task.gpu_count as usize;
     let share = |task: &Task| task.gpu_share.map(|share| (task.uid, share.id));
     match running.iter().find(|other| task.gpu_share.is_some() && share(other) == share(task)) {
@@ -122,10 +131,18 @@ pub(crate) fn assign(task: &mut Task, running: &[&Task], sandbox_config: &Sandbo
         let ranks_per_gpu = task.local_ranks.len().div_ceil(wanted).max(1) as u64;
         task.env.push(("KOS_GPU_MEM".to_owned(), (bytes / ranks_per_gpu).to_string()));
     }
+    let list = |item: fn((usize, &Gpu)) -> String| {
+        task.gpus.iter().enumerate().map(item).collect::<Vec<_>>().join(",")
+    };
+    if task.env.iter().any(|(name, _)| name == "SLURM_GPUS_ON_NODE") {
+        task.env.push(("SLURM_JOB_GPUS".to_owned(), list(|(_, gpu)| gpu.minor.to_string())));
+    }
     if first.vendor == GpuVendor::Nvidia {
-        // Use UUIDs instead of indices, because CUDA numbers only the accessible GPUs, in its own order.
-        let names: Vec<_> = task.gpus.iter().map(|gpu| gpu.uuid.as_str()).collect();
-        task.env.push(("CUDA_VISIBLE_DEVICES".to_owned(), names.join(",")));
+        // Many launchers accept only numbers. CUDA counts the GPUs that it finds, so numbers are safe only if the
+        // others are hidden.
+        let uuids = list(|(_, gpu)| gpu.uuid.clone());
+        let visible = if hides_others { list(|(number, _)| number.to_string()) } else { uuids.clone() };
+        task.env.extend([("CUDA_VISIBLE_DEVICES".to_owned(), visible), ("KOS_GPU_UUIDS".to_owned(), uuids)]);
         let memory = memory.map(|socket| (VARIABLE.to_owned(), socket.to_string_lossy().into_owned()));
         task.env.extend(memory);
     }

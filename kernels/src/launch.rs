@@ -20,6 +20,7 @@ use rustix::time::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::cores::Topology;
 use crate::program::{self, CANNOT_RUN};
 use crate::sandbox::{SandboxFactory, SandboxProcess};
 use crate::{Attempt, AttemptCommand, Ended, Task, gpus, usage};
@@ -105,6 +106,8 @@ struct RunningAttempt {
     /// Whether the leader may have reassigned this task to another worker. This is set when the lease
     /// expires, and cleared when the agent confirms that the task still belongs to this worker.
     is_in_doubt: bool,
+    /// Whether the scheduler has frozen the attempt, and may have lent its cores to others.
+    is_frozen: bool,
 }
 
 /// Runs the launcher until standard input closes or the agent stalls.
@@ -116,6 +119,7 @@ pub fn run(sandbox_config: SandboxConfig) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
     let mut launcher = Launcher {
         sandboxes: SandboxFactory::detect(sandbox_config)?,
+        topology: Topology::read()?,
         running: Vec::new(),
         timer,
         lease: Lease::Timed,
@@ -136,6 +140,7 @@ fn mark_fds_cloexec() -> io::Result<()> {
 
 struct Launcher {
     sandboxes: SandboxFactory,
+    topology: Topology,
     running: Vec<RunningAttempt>,
     /// A timerfd that becomes readable when the lease expires.
     timer: OwnedFd,
@@ -249,6 +254,7 @@ impl Launcher {
                         process,
                         began: Instant::now(),
                         is_in_doubt: false,
+                        is_frozen: false,
                     });
                     send_event(events, &began)?;
                 }
@@ -270,8 +276,14 @@ impl Launcher {
             LauncherRequest::Stop(attempt, how) => {
                 // Ignore the request if the attempt is not running. It may have ended while the request was
                 // in transit.
-                if let Some(job) = self.running.iter_mut().find(|job| job.task.attempt == attempt) {
-                    job.is_in_doubt &= !matches!(how, AttemptCommand::Thaw | AttemptCommand::Ask);
+                if let Some(at) = self.running.iter().position(|job| job.task.attempt == attempt) {
+                    let resumes = matches!(how, AttemptCommand::Thaw | AttemptCommand::Ask);
+                    if resumes && self.running[at].is_frozen {
+                        self.reassign_cores(at);
+                    }
+                    let job = &mut self.running[at];
+                    job.is_in_doubt &= !resumes;
+                    job.is_frozen = how == AttemptCommand::Freeze || job.is_frozen && !resumes;
                     job.process.stop(how);
                 }
             }
@@ -279,11 +291,30 @@ impl Launcher {
         Ok(())
     }
 
-    /// Assigns GPUs and starts an attempt. Returns without waiting for the sandbox setup, which may hang and
+    fn taken_cores(&self) -> Vec<usize> {
+        self.running.iter().filter(|job| !job.is_frozen).flat_map(|job| &job.task.cores).copied().collect()
+    }
+
+    /// Gives a frozen attempt other cores if its own are now in use.
+    fn reassign_cores(&mut self, at: usize) {
+        let (taken, job) = (self.taken_cores(), &mut self.running[at]);
+        if job.task.cores.iter().any(|core| taken.contains(core)) {
+            let cores = self.topology.assign(&job.task, &taken);
+            match job.process.pin(&cores) {
+                Ok(()) => job.task.cores = cores,
+                Err(e) => {
+                    kos_types::log!("kos-kernels: job {} must share its cores: {e}", job.task.attempt.job)
+                }
+            }
+        }
+    }
+
+    /// Assigns GPUs and cores, and starts an attempt. Returns without waiting for the sandbox setup, which may hang and
     /// must not block other jobs.
     fn start(&mut self, task: &mut Task) -> io::Result<SandboxProcess> {
         let running: Vec<_> = self.running.iter().map(|job| &*job.task).collect();
-        gpus::assign(task, &running, self.sandboxes.config())?;
+        gpus::assign(task, &running, self.sandboxes.config(), self.sandboxes.hides_other_gpus(task))?;
+        task.cores = self.topology.assign(task, &self.taken_cores());
         if let Some((_, value)) = task.env.iter_mut().find(|(name, _)| name == crate::MISSING_FEATURES) {
             value.clone_from(&self.sandboxes.config().missing);
         }

@@ -5,13 +5,14 @@
 //!
 //! `NativeExecutor` forwards each task to a separate launcher process. The main modules are:
 //! - `launch` implements the launcher.
-//! - `gpus` assigns GPUs to the task, and `devices` lists its RDMA devices.
+//! - `gpus` assigns GPUs to the task, `cores` assigns its cores, and `devices` lists its RDMA devices.
 //! - `sandbox` forks the task's sandbox, and `program` executes the program in it.
 //! - `image` unpacks container images.
 //! - `gpu_memory` keeps files in GPU memory between jobs.
 //!
 //! This crate knows nothing about job records or queues. The daemon decides when to start and stop each task.
 
+mod cores;
 mod devices;
 pub mod gpu_memory;
 mod gpus;
@@ -99,6 +100,9 @@ pub struct Task {
     /// The CPU limit in thousandths of a core. It is enforced only with `Sandbox::Full`, which gives the task
     /// a cgroup.
     pub cpu_milli: Option<u32>,
+    /// The task's CPU affinity, which the launcher chooses. If this list is empty, the task may use all cores.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cores: Vec<usize>,
     /// The memory limit. With `Sandbox::Full`, it covers all of the task's processes together, plus their
     /// files in `/tmp`. With `Sandbox::Light`, it limits each process's address space separately.
     pub mem_bytes: Option<u64>,

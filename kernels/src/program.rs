@@ -84,6 +84,7 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     default_signals()?;
     rustix::process::setsid()?;
     kos_types::job_tag::set(task.attempt.job)?;
+    crate::cores::pin(None, &task.cores)?;
     // In the host sandbox, the job may raise these limits again, as a login may.
     let default_limit = if task.sandbox == Sandbox::Host { soft_limit } else { limit };
     default_limit(Resource::Core, 0)?;

@@ -248,11 +248,12 @@ impl SandboxFactory {
         resources: SandboxResources,
         task_reader: Option<File>,
     ) -> io::Result<SandboxProcess> {
-        let hides_gpus = self.hides_gpus(task)?;
+        let covers_gpus = self.covers_gpus(task)?;
         let namespaces = match resources {
-            SandboxResources::Light if hides_gpus => libc::CLONE_NEWNS,
+            SandboxResources::Light if covers_gpus => libc::CLONE_NEWNS,
             SandboxResources::Light => 0,
             _ if task.sandbox == Sandbox::Host => NAMESPACES & !libc::CLONE_NEWIPC,
+            _ if task.site.hostname.is_some() => NAMESPACES | libc::CLONE_NEWUTS,
             _ => NAMESPACES,
         };
         let (why, error_writer) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -267,7 +268,7 @@ impl SandboxFactory {
                 // Close the child's copy of the error pipe's read end, which leaves the launcher as the only
                 // reader. The child can then tell from the pipe whether the launcher has exited.
                 drop(why);
-                exit_child(self.child(task, (&resources, hides_gpus), task_reader, error_writer.into()))
+                exit_child(self.child(task, (&resources, covers_gpus), task_reader, error_writer.into()))
             }
         }
     }
@@ -288,8 +289,13 @@ impl SandboxFactory {
         self.config.landlock_version >= if task.has_path_restrictions() { 1 } else { landlock::RENAMES }
     }
 
-    /// Whether mounts must hide other jobs' GPUs from a full or light sandbox, because Landlock does not.
-    fn hides_gpus(&self, task: &Task) -> io::Result<bool> {
+    /// Whether CUDA finds only the task's own GPUs.
+    pub(crate) fn hides_other_gpus(&self, task: &Task) -> bool {
+        self.has_namespaces && task.sandbox != Sandbox::Light
+    }
+
+    /// Whether mounts must cover other jobs' GPUs in a full or light sandbox, because Landlock does not deny them.
+    fn covers_gpus(&self, task: &Task) -> io::Result<bool> {
         let is_needed = self.has_namespaces && task.sandbox != Sandbox::Host && !self.uses_landlock(task);
         Ok(is_needed && foreign_gpus::exist(task)?)
     }
@@ -389,7 +395,7 @@ impl SandboxFactory {
     fn child(
         &self,
         task: &Task,
-        (resources, hides_gpus): (&SandboxResources, bool),
+        (resources, covers_gpus): (&SandboxResources, bool),
         task_reader: Option<File>,
         mut error_writer: File,
     ) -> i32 {
@@ -399,7 +405,7 @@ impl SandboxFactory {
             let local = paths::localize(task, &self.config, &Filesystem::at(&self.config.mount)?)?;
             // Switching to the submitter's filesystem IDs has cleared the parent-death signal.
             die_with_launcher(&error_writer)?;
-            if hides_gpus {
+            if covers_gpus {
                 foreign_gpus::hide(task)?;
             }
             match resources {
@@ -436,6 +442,12 @@ impl SandboxFactory {
         if task.sandbox == Sandbox::Host {
             host_mounts::set_up(task, tmp.as_ref())?;
         } else {
+            if let Some(name) = &task.site.hostname {
+                with_context("set the host name", rustix::system::sethostname(name.as_bytes()))?;
+            }
+            if self.uses_landlock(task) {
+                foreign_gpus::remove(task)?;
+            }
             mounts::set_up(&self.config, Some(task), image.as_ref(), tmp.as_ref())?;
         }
         let config = image.map(|image| image.config);

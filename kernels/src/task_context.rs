@@ -18,6 +18,8 @@ pub struct Site {
     pub tmp: Option<DiskTmp>,
     /// The submitter's soft resource limits, by Slurm's names.
     pub limits: Vec<(String, u64)>,
+    /// The host name in the full sandbox, if it differs from the machine's.
+    pub hostname: Option<String>,
     /// The other mounts of this filesystem on the machine. The launcher fills them in.
     #[serde(skip)]
     pub aliases: Vec<Alias>,

@@ -49,7 +49,7 @@ def failure(s: Scenario, job: str) -> str:
     """Waits for a job that must be unable to start, and returns the reason."""
     equal(s.read(job, "wait"), "126")
     equal(s.read(job, "stdout"), "")
-    return str(s.status(job)["reason"]).lower()
+    return s.read(job, "stderr").lower()
 
 
 @test()

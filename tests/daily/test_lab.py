@@ -105,7 +105,7 @@ def old_share_is_writable_only_if_listed(s: Scenario) -> None:
     s.run(f"mkdir {SCRATCH}/local", LAB_USER)
     job, _ = batch(s, "true", "-w machine2", f"{SCRATCH}/local")
     equal(s.read(job, "wait"), "126")
-    contains(s.status(job)["reason"], f"submitted from {SCRATCH}/local")
+    contains(s.read(job, "stderr"), f"submitted from {SCRATCH}/local")
 
 
 @test()
@@ -122,7 +122,7 @@ def temporary_files_go_to_the_disk_and_are_removed(s: Scenario) -> None:
     wait_until("the job's /tmp is removed", lambda: not s.run(find, ROOT))
     job, _ = batch(s, "true", "--tmp=900T")
     equal(s.read(job, "wait"), "126")
-    contains(s.status(job)["reason"], "--tmp asks for")
+    contains(s.read(job, "stderr"), "--tmp asks for")
 
 
 @test()

@@ -175,7 +175,7 @@ class Checks:
         return run(self.options.kernel_tests, *tests, KOS_DEVICE="gpu", KOS_GPU_VENDOR=self.vendor)
 
     def shared_gpu(self) -> str:
-        script = "echo $CUDA_VISIBLE_DEVICES /dev/dri/*"
+        script = "echo $KOS_GPU_UUIDS /dev/dri/*"
         first, second = self.job("--ranks=2", "--gpus=0.5", "--", "sh", "-c", script).splitlines()
         if first != second:
             raise CheckError("two halves got different GPUs")

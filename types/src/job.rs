@@ -29,6 +29,8 @@ pub const JOB_ID_XATTR: &str = "system.kos.job";
 pub const JOB_SUMMARY_XATTR: &str = "user.kos.summary";
 /// A read-only extended attribute of a job's directory. It holds the octal mode of the job's file `spec`.
 pub const JOB_SPEC_MODE_XATTR: &str = "user.kos.spec-mode";
+/// The beginning of the reason for a job whose program could not start. The job's `stderr` ends with the details.
+pub const START_FAILURE: &str = "it could not start";
 /// `/kos/jobs/rejected`: the rejected job files, with the reason for each rejection.
 pub const JOBS_REJECTED: Ino = Ino(10);
 
@@ -383,6 +385,10 @@ pub enum JobOp {
     ChargeGpus(JobId, crate::GpuUsage),
     /// Moves the start of a running task to `lasted_ms` before now, because the clock was set while the task ran.
     CorrectStart { id: JobId, task: u32, lasted_ms: u64 },
+    /// Queues a finished job again. With `only_failed`, an array's successful tasks are not repeated.
+    Rerun { id: JobId, only_failed: bool },
+    /// Stores a user's account for outages of the name service. Replies `Done`.
+    RecordAccount(Box<crate::accounts::Account>),
 }
 
 impl JobOp {

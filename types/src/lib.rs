@@ -83,8 +83,8 @@ pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS, set_snapshot_numbers, snapshot_numbers};
 pub use job::{
     EndCause, HOMES, JOB_ID_XATTR, JOB_SPEC_MODE_XATTR, JOB_SUMMARY_XATTR, JOB_TREES, JOBS, JOBS_BY_NAME,
-    JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask, KERNELS, Sandbox, Submitter, TaskCounts,
-    Usage, displaced_link_name, is_working_dir, names_in_snapshot,
+    JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask, KERNELS, START_FAILURE, Sandbox,
+    Submitter, TaskCounts, Usage, displaced_link_name, is_working_dir, names_in_snapshot,
 };
 #[doc(hidden)]
 pub use linux::lacks_linux;

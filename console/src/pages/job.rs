@@ -245,10 +245,9 @@ fn commands(status: &StatusFields, state: &str, source: &MountAccess) -> Vec<Off
     let cancel = by_kos("Cancel", "cancel", 'x', cancel_question(status));
     match state {
         "done" | "failed" | "cancelled" | "lost" => {
-            let again = format!("kos submit {}/jobs/{id}/spec", source.mount.display());
             let question = format!("Remove job {id}, including its output and results?");
             vec![
-                action("Run again", again, "again", 'a', String::new()),
+                action("Run again", format!("kos rerun {id}"), "again", 'a', String::new()),
                 action("Remove", format!("kos rm {id}"), "remove", 'd', question),
             ]
         }

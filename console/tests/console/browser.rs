@@ -65,7 +65,9 @@ fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
         Some(format!("Cancel job {anns_job}? Its output and results are kept."))
     );
     browser.press("a");
-    browser.wait_until(&format!("location.pathname == '/jobs/{}'", bobs_job + 1));
+    browser.wait_for_text("Cancel");
+    node.kos("ann", &["cancel", &anns_job.to_string()]);
+    node.await_state(anns_job, "cancelled");
     browser.press("t?");
     browser.wait_until("getComputedStyle(document.body).backgroundColor == 'rgb(17, 21, 22)' && document.querySelector('#keys').open");
     browser.check_layout("keys");

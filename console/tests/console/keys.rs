@@ -60,8 +60,11 @@ fn a_token_does_what_its_user_can_and_no_more() {
     curl_as(&root, &POST, &format!("/api/jobs/{open}/cancel")).assert_status(200);
     node.await_state(open, "cancelled");
     curl_as(&bob, &["-X", "DELETE"], &format!("/api/jobs/{open}")).assert_status(403);
-    let again = curl_as(&ann, &POST, &format!("{job}/again")).assert_status(201).json()["id"].clone();
-    curl_as(&bob, &[], &format!("/api/jobs/{again}")).assert_status(403);
+    assert_eq!(
+        curl_as(&ann, &POST, &format!("/api/jobs/{open}/again")).assert_status(200).json()["id"],
+        open
+    );
+    node.await_state(open, "running");
 
     curl_as(&ann, &[], "/api/audit").assert_status(403);
     curl(&[], "/api/audit").assert_status(401);

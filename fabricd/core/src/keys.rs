@@ -398,6 +398,12 @@ pub fn job_port(id: JobId) -> Vec<u8> {
 /// The key of the job ID up to which no job is left open by release 0.4.0.
 pub const CHECKED_JOBS: &[u8] = b"Y7";
 
+/// `Ya|uid`: the key of a user's last known account.
+#[must_use]
+pub fn account(uid: u32) -> Vec<u8> {
+    [&b"Ya"[..], &uid.to_be_bytes()].concat()
+}
+
 /// `Y8|view`: the sequence number of the last snapshot with this ID that shows the trees beside `mem`.
 #[must_use]
 pub fn snapshot_with_trees(view: u64) -> Vec<u8> {

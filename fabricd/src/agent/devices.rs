@@ -1,4 +1,5 @@
-//! Tracks the state of the agent's GPUs and RDMA ports, and decides whether a task failed because of its GPU.
+//! Tracks the state of the agent's GPUs, RDMA ports and memory tier, and decides whether a task failed because of its
+//! GPU.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use kos_kernels::{Attempt, Ended, Gpu, HardwareSettings, Task, network_devices};
 use kos_types::{Error, Kind, Result};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::discover::{MachineSlice, memory_tier_bytes};
 use crate::agent_protocol::{DeviceStatus, GPU_LOST, GpuOutage, RdmaPort};
 use crate::gpus::{self, GpuFaults, GpuHealth};
 use crate::machine;
@@ -24,6 +26,7 @@ pub(super) struct DeviceCheck {
     faults: GpuFaults,
     throttled: Vec<u32>,
     ports: Vec<RdmaPort>,
+    memory_tier_bytes: u64,
     /// The failed attempts that were waiting for this check, which shows whether a GPU fault caused their
     /// failure.
     failed: Vec<Ended>,
@@ -47,18 +50,19 @@ impl DeviceMonitor {
     /// Also lifts this process's hard limit on locked memory if that is permitted. Call this before starting the
     /// launcher, which must inherit the limit.
     pub(super) fn start(
-        data_dir: PathBuf,
+        (data_dir, part): (PathBuf, Option<MachineSlice>),
         settings: HardwareSettings,
         gpus: Vec<Gpu>,
         report: impl Fn(DeviceCheck) + Send + 'static,
     ) -> Result<Self> {
         let is_memlock_limited =
             setrlimit(Resource::Memlock, Rlimit { maximum: None, ..getrlimit(Resource::Memlock) }).is_err();
-        let mut health = GpuHealth::new(gpus.clone());
+        let (mut health, dir) = (GpuHealth::new(gpus.clone()), data_dir.clone());
         let mut check = move |failed| DeviceCheck {
             faults: health.check(),
             throttled: health.throttled().to_vec(),
             ports: machine::rdma_ports(),
+            memory_tier_bytes: memory_tier_bytes(&dir, part),
             failed,
         };
         let latest = check(Vec::new());
@@ -159,6 +163,7 @@ impl DeviceMonitor {
                 && self.latest.ports.iter().any(|port| port.state == "active"),
             is_memlock_limited: self.is_memlock_limited,
             missing_mount: super::mount_probe::missing_fstab_mount(),
+            memory_tier_bytes: self.latest.memory_tier_bytes,
         }
     }
 }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use kos_kernels::{Gpu, HardwareSettings};
+use kos_rpc::{first_dir, local_nodes};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -107,6 +109,20 @@ fn link_speed() -> u32 {
 fn memory() -> u64 {
     let info = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     machine::bytes(&info, "MemTotal").parse().unwrap_or(0).min(kos_types::machine_memory())
+}
+
+/// Returns an agent's part of the memory tiers of the nodes below `data_dir`. `kos up` can resize them at any time.
+pub(super) fn memory_tier_bytes(data_dir: &Path, part: Option<MachineSlice>) -> u64 {
+    let size = |dir: PathBuf| {
+        let tier = dir.join("ram");
+        let is_mounted = fs::metadata(&tier).ok()?.dev() != fs::metadata(dir).ok()?.dev();
+        let tier = rustix::fs::statvfs(tier).ok().filter(|_| is_mounted)?;
+        Some(tier.f_blocks * tier.f_frsize)
+    };
+    let main = first_dir::current(local_nodes::machine_dir(data_dir));
+    // A node whose directory is unreadable reports that itself.
+    let nodes = local_nodes::list(&main).unwrap_or_default().into_values();
+    nodes.chain([main]).filter_map(size).sum::<u64>() / part.map_or(1, |part| part.total as u64)
 }
 
 fn disks() -> Vec<(String, u64)> {

@@ -13,6 +13,7 @@
 //! - `colocated` supports agents that reach their daemon through a local socket.
 //! - `remote` supports agents that use the network.
 //! - `mount_probe` and `output` check the mount that jobs write to.
+//! - `start_failure` keeps the details of a failed start private.
 //! - `devices` watches the GPUs and RDMA ports.
 //! - `services` proxies connections to service instances.
 
@@ -26,6 +27,7 @@ mod mount_probe;
 mod output;
 mod remote;
 mod services;
+mod start_failure;
 mod successor;
 mod supervisor;
 
@@ -303,8 +305,12 @@ fn work(args: Args) -> Result<()> {
     let mut labels = discover::labels(daemon.data_dir(), &settings);
     let checks = events.clone();
     let checked = move |check| drop(checks.send(AgentEvent::DevicesChecked(check)));
-    let devices =
-        DeviceMonitor::start(daemon.data_dir().to_owned(), settings, machine.gpus.clone(), checked)?;
+    let devices = DeviceMonitor::start(
+        (daemon.data_dir().to_owned(), args.part),
+        settings,
+        machine.gpus.clone(),
+        checked,
+    )?;
     let ends = events.clone();
     // Ignore a failed send, because the event loop may already have ended during shutdown.
     let report = move |event| drop(ends.send(AgentEvent::Launcher(event)));
@@ -466,9 +472,10 @@ impl Agent {
             includes_main: self.is_remote(),
             includes_others: assigned.is_some_and(|assigned| assigned.sees_host_mounts),
         };
+        let needs_flush = mounts.includes_main || mounts.includes_others;
         let task = assigned
             .and_then(|assigned| Some((assigned.began?, assigned.uid)))
-            .filter(|_| mounts.includes_main || mounts.includes_others);
+            .filter(|_| needs_flush || start_failure::has_details(&ended));
         let events = self.events.clone();
         // Ignore a failed send, because the event loop may already have ended during shutdown.
         let report = move |ended| drop(events.send(AgentEvent::Verified(ended)));
@@ -476,7 +483,10 @@ impl Agent {
             report(ended);
             return Ok(());
         };
-        let verify = move || report(output::verify(&mounts, task, ended));
+        let verify = move || {
+            let ended = start_failure::hide_details(ended, &mounts.main, task.1);
+            report(if needs_flush { output::verify(&mounts, task, ended) } else { ended });
+        };
         thread::Builder::new()
             .name("output".into())
             .spawn(verify)

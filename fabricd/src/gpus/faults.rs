@@ -25,6 +25,7 @@ pub type GpuFaults = BTreeMap<u32, &'static str>;
 struct GpuState {
     uncorrected_errors: u64,
     needs_remapping: bool,
+    awaits_fabric: bool,
     is_throttled: bool,
 }
 
@@ -81,6 +82,7 @@ fn fault(minor: u32, readings: Option<&Readings>) -> Option<&'static str> {
         None => Some("its driver does not answer"),
         Some(None) => Some(LOST),
         Some(Some(state)) if state.uncorrected_errors > 0 => Some("it has uncorrected memory errors"),
+        Some(Some(state)) if state.awaits_fabric => Some("the NVSwitch fabric manager has not registered it"),
         Some(Some(state)) => state.needs_remapping.then_some("it has faulty memory that is not yet remapped"),
     }
 }
@@ -123,6 +125,7 @@ fn gpu_state(device: &Device<'_>) -> Result<GpuState, NvmlError> {
     Ok(GpuState {
         uncorrected_errors,
         needs_remapping: has_bad_rows || device.are_pages_pending_retired().unwrap_or(false),
+        awaits_fabric: super::nvml::awaits_fabric(device),
         is_throttled: device
             .current_throttle_reasons()
             .is_ok_and(|reasons| reasons.intersects(heat_or_power)),

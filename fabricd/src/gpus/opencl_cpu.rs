@@ -24,5 +24,5 @@ fn query() -> io::Result<Gpu> {
     let uuid = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     // Use a fixed model name. The model's words become scheduler labels, so the processor's real name would
     // produce a misleading label such as `gpu=amd`.
-    Ok(Gpu { minor: NUMBER, vendor: GpuVendor::Cpu, uuid, model: "OpenCL CPU".to_owned(), mem_bytes: 0 })
+    Ok(Gpu { minor: NUMBER, vendor: GpuVendor::Cpu, uuid, model: "OpenCL CPU".to_owned(), ..Gpu::default() })
 }

@@ -59,8 +59,13 @@ pub(super) fn is_integrated(gpu: &Gpu) -> bool {
 fn describe(vendor: GpuVendor, minor: u32, model: String) -> Option<Gpu> {
     let uuid = fs::canonicalize(device_dir(minor)).ok()?.file_name()?.to_str()?.to_owned();
     let mem_bytes = attribute(minor, "mem_info_vram_total").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-    Some(Gpu { minor, vendor, uuid, model, mem_bytes })
+    Some(Gpu { minor, vendor, numa_node: numa_node(&uuid), uuid, model, mem_bytes })
         .filter(|gpu| gpu.render_node().is_some_and(|node| node.exists()))
+}
+
+/// Returns the NUMA node of the device with this PCI address. Linux reports -1 if it does not know the node.
+pub(super) fn numa_node(address: &str) -> Option<u32> {
+    fs::read_to_string(format!("/sys/bus/pci/devices/{address}/numa_node")).ok()?.trim().parse().ok()
 }
 
 fn device_dir(minor: u32) -> PathBuf {

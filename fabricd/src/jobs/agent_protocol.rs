@@ -185,6 +185,9 @@ pub struct DeviceStatus {
     /// Why the worker must get no new tasks, if a kosfs mount that they may use is missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_mount: Option<String>,
+    /// The part of the worker's memory that the memory tier may fill, and that jobs therefore cannot reserve.
+    #[serde(default)]
+    pub memory_tier_bytes: u64,
 }
 
 /// A GPU that is faulty or drained.

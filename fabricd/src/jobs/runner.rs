@@ -1,13 +1,15 @@
 //! The job runner's scheduling round: records the results that workers have reported, calls the scheduler,
 //! and starts the tasks that it has placed.
 //!
+//! - `accounts` looks up the jobs' users.
 //! - `connections` tracks attempts as workers connect and disconnect.
 //! - `moves` moves tasks at a user's request, and `watch` measures GPUs and stops idle and stalled jobs.
 //! - `stops` ends the tasks of a machine that is about to stop.
 //! - `outcomes` records the results of attempts.
-//! - `rank_failures` finds the cause when a distributed job with GPUs fails.
+//! - `rank_failures` finds the cause when a distributed job fails.
 //! - `scheduling` calls the scheduler and carries out its decisions.
 
+mod accounts;
 mod connections;
 mod fetchers;
 mod gpus;

@@ -46,9 +46,11 @@ exec 6>&-
 cat <&5
 wait "$program"
 exit "${stop:-$?}""#;
-/// The default limit on a task's processes and threads: enough for normal programs, but too few to exhaust
-/// the machine.
-const DEFAULT_PIDS_MAX: u32 = 4096;
+/// The default limit on a task's processes and threads is the sum of these amounts for each rank, core and GPU. It is
+/// enough for libraries that start a thread for each core of a large machine, and stops a fork bomb in a small job.
+const PIDS_PER_RANK: u32 = 8192;
+const PIDS_PER_CORE: u32 = 1024;
+const PIDS_PER_GPU: u32 = 4096;
 /// The largest encoded task. It leaves room for the other fields of its message.
 const TASK_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 4096;
 
@@ -59,18 +61,13 @@ pub(super) fn build_task(
     attempt: Attempt,
     mut spec: Spec,
     (worker, isolation, now): (&AgentInfo, &Isolation, Time),
-    submitter_env: Variables,
+    (user, submitter_env): (JobUser, Variables),
     ranks: Option<&Ranks>,
 ) -> Result<Task> {
     let mount = &worker.mount;
     let dir = mount.join("jobs").join(job.id.0.to_string());
     let (is_restricted, work, sandbox) =
         (spec.is_restricted(), dir.join("work"), isolation.sandbox_of(&spec)?);
-    let user = match JobUser::lookup(&job.submitter) {
-        // A fetcher needs no account, and must not depend on the name service.
-        Err(_) if spec.upstream.is_some() => JobUser::unknown(job.submitter.uid),
-        user => user.map_err(|e| Error::io("look up the job's user", &e))?,
-    };
     let site = task_context::site(job, &spec, &user, isolation, mount);
     let (user_home, is_made) = home(&user, &spec, mount).unwrap_or_else(|| (work.clone(), false));
     let start_dir = task_context::start_dir(job, &spec, mount, &work);
@@ -90,6 +87,7 @@ pub(super) fn build_task(
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
     let image = image(&spec, user.home(mount).0, wrapper.len());
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
+    let pids = spec.pids.unwrap_or_else(|| default_pids(&spec));
     let feeder = if spec.is_replaceable() { REPLACEABLE_ACTOR_WRAPPER } else { ACTOR_WRAPPER };
     let argv = spec::kernel_argv(KERNEL, &spec).unwrap_or_else(|| {
         if let Some(path) = &spec.upstream {
@@ -129,8 +127,9 @@ pub(super) fn build_task(
         sandbox,
         site,
         cpu_milli: spec.cpus.map(|cpus| cpus.saturating_mul(1000)),
+        cores: Vec::new(),
         mem_bytes: spec.mem_bytes,
-        pids: Some(spec.pids.unwrap_or_else(|| DEFAULT_PIDS_MAX * spec.per_node.unwrap_or(1))),
+        pids: Some(pids),
         reads: spec.reads.into_iter().map(PathBuf::from).chain(kernels).chain(programs).collect(),
         writes,
         network: spec.network || sandbox == Sandbox::Host,
@@ -150,6 +149,12 @@ pub(super) fn build_task(
             door: String::new(),
         }),
     })
+}
+
+fn default_pids(spec: &Spec) -> u32 {
+    PIDS_PER_RANK * spec.per_node.unwrap_or(1)
+        + PIDS_PER_CORE * spec.cpus.unwrap_or(0)
+        + PIDS_PER_GPU * spec.gpus
 }
 
 /// Describes a job's container image. `wrapper_len` is the number of words before the job's own command line.
@@ -243,18 +248,15 @@ fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
     env.iter().rev().find(|(own, _)| own == name).map(|(_, value)| &**value)
 }
 
-/// Builds `PATH` for a Slurm job, in this order:
+/// Builds `PATH`, in this order:
 ///
-/// - the mount's `bin/`, so that kosfs's commands override any installed Slurm;
-/// - the submitter's `PATH`;
+/// - for a Slurm job, the mount's `bin/`, so that kosfs's commands override any installed Slurm;
+/// - the submitter's `PATH`, if the job inherits it;
 /// - the system directories.
-fn path(submitter_env: &[(String, String)], mount: &Path) -> String {
-    let submitter_env = value(submitter_env, "PATH").filter(|path| !path.is_empty());
-    [Some(&*text(&mount.join("bin"))), submitter_env, Some(PATH)]
-        .into_iter()
-        .flatten()
-        .collect::<Vec<_>>()
-        .join(":")
+fn path(submitter_env: &[(String, String)], slurm_bin: Option<PathBuf>) -> String {
+    let inherited = value(submitter_env, "PATH").filter(|path| !path.is_empty()).map(str::to_owned);
+    let parts = slurm_bin.map(|dir| text(&dir)).into_iter().chain(inherited).chain([PATH.to_owned()]);
+    parts.collect::<Vec<_>>().join(":")
 }
 
 /// Adds `HOME` and `USER` to the submitter's variables. The job's specification can still override them.
@@ -283,7 +285,7 @@ fn system_variables(
 ) -> Variables {
     let mut env = Vec::new();
     let mut set = |name: &str, value: String| env.push((name.to_owned(), value));
-    set("PATH", if slurm.is_some() { path(submitter_env, mount) } else { PATH.to_owned() });
+    set("PATH", path(submitter_env, slurm.as_ref().map(|_| mount.join("bin"))));
     set("KOS_MOUNT", text(mount));
     set("KOS_JOB_ID", attempt.job.to_string());
     set("KOS_ATTEMPT", attempt.number.to_string());

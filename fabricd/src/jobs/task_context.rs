@@ -46,6 +46,7 @@ pub(super) fn site(job: &Job, spec: &Spec, user: &JobUser, isolation: &Isolation
         writable: isolation.writable.iter().filter(|_| !spec.is_restricted()).map(PathBuf::from).collect(),
         tmp: isolation.tmp_dir.as_ref().map(|dir| DiskTmp { dir: dir.into(), bytes_min }),
         limits: spec.submission.iter().flat_map(|recorded| recorded.limits.clone()).collect(),
+        hostname: None,
         aliases: Vec::new(),
     }
 }

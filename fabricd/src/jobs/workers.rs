@@ -101,6 +101,11 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
+    /// Returns the memory that jobs may reserve.
+    fn mem_bytes(&self) -> u64 {
+        self.info.machine.mem_bytes.saturating_sub(self.devices.memory_tier_bytes)
+    }
+
     /// Returns the name of the worker's node, or of its machine if that only runs jobs.
     pub(crate) fn machine(&self) -> String {
         // The agents of a standalone daemon are named after the host, and can outlive the creation of a cluster.
@@ -438,7 +443,7 @@ impl Workers {
             let AgentInfo { name, machine, labels, .. } = &*worker.info;
             let capacity = Resources {
                 cpus: u32::try_from(worker.slots()).unwrap_or(u32::MAX),
-                mem_bytes: machine.mem_bytes,
+                mem_bytes: worker.mem_bytes(),
                 gpu_milli: u32::try_from(machine.gpus.len()).unwrap_or(u32::MAX).saturating_mul(WHOLE_GPU),
                 net_mbit: machine.net_mbit,
             };
@@ -632,7 +637,7 @@ impl Workers {
                 state,
                 slots: worker.map_or(0, Worker::slots),
                 busy: worker.map_or(0, |worker| worker.busy),
-                memory_bytes: worker.map_or(0, |worker| worker.info.machine.mem_bytes),
+                memory_bytes: worker.map_or(0, Worker::mem_bytes),
                 gpus: worker.map_or(0, |worker| worker.info.machine.gpus.len()),
                 slots_used: 0,
                 gpus_used: 0,

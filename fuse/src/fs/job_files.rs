@@ -17,7 +17,7 @@ use crate::waiting::{Deliver, Requester, exit_status};
 
 /// The usage text for a job's `ctl` file.
 const CTL_USAGE: &str = "expected kill, suspend, resume or requeue; kill N and requeue N act on \
-     task N, as numbered in the file tasks; also move [SECONDS [N]] and enter N";
+     task N, as numbered in the file tasks; also move [SECONDS [N]], enter N, rerun and rerun-failed";
 
 impl<F: Fabric> Fs<F> {
     pub(super) fn job_op(&self, op: JobOp) -> Result<Job> {
@@ -123,6 +123,20 @@ impl<F: Fabric> Fs<F> {
         Ok(self.job_file_text(&self.fabric.job(id)?, file)?.into())
     }
 
+    /// Keeps a user who has left a group from regaining it, by rerunning a job that was submitted with that group.
+    pub(crate) fn check_ctl_open(&self, ino: Ino, caller: Caller) -> Result<()> {
+        let InodeDomain::Job(id, JobFile::Ctl) = InodeDomain::of(ino) else { return Ok(()) };
+        let job = self.fabric.job(id)?;
+        if !job.state.is_ended() || is_privileged(caller.uid()) {
+            return Ok(());
+        }
+        let (now, then) = (caller.submitter(self.idmapped), job.submitter);
+        if then.groups.iter().chain([&then.gid]).all(|gid| *gid == now.gid || now.groups.contains(gid)) {
+            return Ok(());
+        }
+        Err(not_permitted("the job was submitted with a group that the caller does not have"))
+    }
+
     /// Handles setattr on a job's virtual file. Only truncating `ctl` is allowed, because a shell redirection
     /// does that before it writes.
     pub(crate) fn job_file_set(&self, id: JobId, file: JobFile, set: &SetAttr) -> Result<Attr> {
@@ -217,6 +231,7 @@ pub(crate) fn parse_command(id: JobId, data: &[u8]) -> Option<JobOp> {
             task: numbers.get(1).copied(),
             grace_secs: numbers.first().copied().unwrap_or(GRACE_SECS),
         },
+        ("rerun" | "rerun-failed", []) => JobOp::Rerun { id, only_failed: command != "rerun" },
         ("enter", &[task]) => JobOp::Enter(id, task),
         _ => return None,
     })

@@ -62,6 +62,7 @@ impl<F: Fabric> Fs<F> {
     /// Checks the rules that the kernel does not know for opening a file for writing.
     pub(crate) fn check_writer(&self, ino: Ino, caller: Caller) -> Result<()> {
         self.job_before_open(ino)?;
+        self.check_ctl_open(ino, caller)?;
         self.check_standby(&[ino], caller)?;
         self.check_job_writer(ino, caller)
     }

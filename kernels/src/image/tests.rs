@@ -316,6 +316,7 @@ fn task(argv: Vec<String>, env: Vec<(String, String)>) -> crate::Task {
         user_home: None,
         sandbox: crate::Sandbox::Full,
         cpu_milli: None,
+        cores: Vec::new(),
         mem_bytes: None,
         pids: None,
         reads: Vec::new(),

@@ -15,6 +15,7 @@ use kos_types::mounts::{self, MountEntry};
 use kos_types::procfs;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{FlockOperation, flock, getxattr};
+use rustix::process::Pid;
 
 use super::spare_memory::MemoryFiles;
 use super::with_context;
@@ -318,6 +319,13 @@ impl JobCgroup {
     pub(super) fn freeze(&self, is_frozen: bool) -> bool {
         let value = if is_frozen { "1" } else { "0" };
         self.dirs.iter().any(|dir| dir.is_unified && write(&dir.path, "cgroup.freeze", value).is_ok())
+    }
+
+    pub(super) fn threads(&self) -> io::Result<Vec<Pid>> {
+        let dir = self.dirs.first().ok_or_else(|| io::Error::other("the task has no control group"))?;
+        let list =
+            fs::read_to_string(dir.path.join(if dir.is_unified { "cgroup.threads" } else { "tasks" }))?;
+        Ok(list.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect())
     }
 
     /// Returns the cgroup's peak memory usage, if Linux reports it.

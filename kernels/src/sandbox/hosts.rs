@@ -1,13 +1,16 @@
-//! Gives a job a private `/etc/hosts`, which is needed in two cases:
+//! Gives a job a private `/etc/hosts`, which is needed in these cases:
 //!
 //! - The job runs on several machines. A machine's `/etc/hosts` may map its host name to a loopback address,
 //!   which a task would then advertise to the other tasks.
 //! - The job runs in a container image. An image's `/etc/hosts` is usually empty, because container engines
 //!   provide the contents.
+//! - The job has only a loopback interface, or its own host name. Programs such as torchrun connect to their own host
+//!   name, which must then be a loopback address.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::net::IpAddr;
 use std::path::Path;
 
 use super::bind_mount::replace_file;
@@ -22,24 +25,43 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Bind-mounts the task's own `/etc/hosts`, if it needs one. `staging` is a private directory for the file.
 pub(super) fn install(task: &Task, staging: &Path) -> io::Result<()> {
-    // Determine whether the current `/etc/hosts` comes from the container image. It does only if the task has
-    // no network access. For a task with network access, the machine's file has already been mounted over the
-    // image's.
-    let is_from_image = task.image.is_some() && !task.network;
-    if (task.hosts.is_empty() && !is_from_image) || !Path::new(HOSTS).is_file() {
+    // For a task with network access, the machine's file has already been mounted over an image's.
+    let (is_offline, has_ranks) = (!task.network, !task.hosts.is_empty());
+    if !(has_ranks || is_offline || task.site.hostname.is_some()) || !Path::new(HOSTS).is_file() {
         return Ok(());
     }
     let mut known = Vec::new();
     let read = as_submitter(task, || File::open(HOSTS)?.take(BYTES_MAX + 1).read_to_end(&mut known));
-    if with_context(HOSTS, read)? as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("{HOSTS} is larger than {} MiB", BYTES_MAX >> 20)));
+    let read = read.and_then(|len| match len as u64 {
+        ..=BYTES_MAX => Ok(()),
+        _ => Err(io::Error::other(format!("the file is larger than {} MiB", BYTES_MAX >> 20))),
+    });
+    match read {
+        // The task cannot reach the other hosts anyway.
+        Err(_) if is_offline => known.clear(),
+        read => with_context(HOSTS, read)?,
     }
-    let mut text = with_ranks(&String::from_utf8_lossy(&known), &task.hosts);
-    if is_from_image {
+    let (known, system) = (String::from_utf8_lossy(&known), rustix::system::uname());
+    let (mut text, own) = (with_ranks(&known, &task.hosts), system.nodename().to_string_lossy());
+    if is_offline {
+        text = on_loopback(&text, &own);
         add_loopback(&mut text, "localhost");
-        add_loopback(&mut text, &rustix::system::uname().nodename().to_string_lossy());
     }
-    replace_file(HOSTS.as_ref(), text.as_bytes(), staging)
+    add_loopback(&mut text, &own);
+    if text == known { Ok(()) } else { replace_file(HOSTS.as_ref(), text.as_bytes(), staging) }
+}
+
+/// Moves the entries for the host `own`, with all their aliases, to the loopback address.
+fn on_loopback(text: &str, own: &str) -> String {
+    let move_line = |line: &str| {
+        let address = line.split_whitespace().next().and_then(|address| address.parse::<IpAddr>().ok());
+        if names(line).any(|name| name == own) && !address.is_some_and(|address| address.is_loopback()) {
+            format!("127.0.0.1 {}\n", names(line).collect::<Vec<_>>().join(" "))
+        } else {
+            format!("{line}\n")
+        }
+    };
+    text.lines().map(move_line).collect()
 }
 
 /// Returns the host names in one line of a hosts file.

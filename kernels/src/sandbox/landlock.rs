@@ -28,7 +28,7 @@ const RIGHTS: [u32; 5] = [13, 14, 15, 15, 16];
 const SCOPED: usize = 6;
 const SIGNALS_AND_ABSTRACT_SOCKETS: u64 = 0b11;
 /// Devices that every program may need.
-const DEVICES: &[&str] = &["null", "zero", "full", "random", "urandom", "tty", "ptmx", "pts"];
+pub(super) const DEVICES: &[&str] = &["null", "zero", "full", "random", "urandom", "tty", "ptmx", "pts"];
 
 /// Linux's `struct landlock_ruleset_attr`.
 #[repr(C)]

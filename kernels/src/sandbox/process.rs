@@ -68,6 +68,12 @@ impl SandboxProcess {
         }
     }
 
+    /// Moves all threads of a frozen attempt to other cores.
+    pub(crate) fn pin(&self, cores: &[usize]) -> io::Result<()> {
+        let SandboxResources::Full { group, .. } = &self.resources else { return Ok(()) };
+        group.threads()?.into_iter().try_for_each(|thread| crate::cores::pin(Some(thread), cores))
+    }
+
     /// Kills all remaining processes of the attempt. `others` is the number of other sandboxes that the
     /// launcher has, including those that are still waiting for a task.
     pub(crate) fn kill_remaining(&self, others: usize) -> io::Result<()> {

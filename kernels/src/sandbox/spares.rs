@@ -32,8 +32,8 @@ pub(super) struct SpareKind {
     /// The socket of the GPU memory service, if the task has a GPU.
     gpu_memory: Option<PathBuf>,
     protects_procfs: bool,
-    /// The task's GPUs, if mounts hide the others because Landlock cannot.
-    shown_gpus: Option<Vec<crate::Gpu>>,
+    /// The task's GPUs. Mounts hide the others.
+    gpus: Vec<crate::Gpu>,
     /// What the sandbox's `/etc/passwd` and its further mounts depend on.
     identity: (u32, Option<PathBuf>, Site),
 }
@@ -51,6 +51,7 @@ impl SpareKind {
             && task.local_ranks.is_empty()
             && task.site.start.is_none()
             && task.site.tmp.is_none()
+            && task.site.hostname.is_none()
             && task.gpus.iter().all(|gpu| gpu.render_node().is_none());
         let is_common =
             task.sandbox == Sandbox::Full && !task.network && !task.has_path_restrictions() && is_plain;
@@ -66,8 +67,7 @@ impl SpareKind {
                 covered,
                 gpu_memory,
                 protects_procfs,
-                shown_gpus: (sandbox_config.landlock_version < super::landlock::RENAMES)
-                    .then(|| task.gpus.clone()),
+                gpus: task.gpus.clone(),
                 identity: (task.gid, task.user_home.clone(), task.site.clone()),
             }
         })

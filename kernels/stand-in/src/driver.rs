@@ -120,13 +120,18 @@ extern "C" fn cuDeviceGetName(name: *mut c_char, bytes: c_int, _device: c_int) -
     })
 }
 
-/// Reports the first UUID in `CUDA_VISIBLE_DEVICES`, or zeros if that variable does not start with a UUID.
+/// Reports the UUID of the first GPU in `CUDA_VISIBLE_DEVICES`, or zeros. A number counts the GPUs in `/dev`.
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGetUuid(uuid: *mut [u8; 16], _device: c_int) -> CUresult {
     infallible_call("cuDeviceGetUuid", |_| {
         let seen = std::env::var("CUDA_VISIBLE_DEVICES").unwrap_or_default();
-        let first = seen.split(',').next().and_then(|name| name.strip_prefix("GPU-"));
-        let number = first.and_then(|name| u128::from_str_radix(&name.replace('-', ""), 16).ok());
+        let first = seen.split(',').next().unwrap_or_default();
+        let number = match first.strip_prefix("GPU-") {
+            Some(name) => u128::from_str_radix(&name.replace('-', ""), 16).ok(),
+            None => {
+                first.parse().ok().and_then(|nth: usize| Some((*crate::monitor::minors().get(nth)?).into()))
+            }
+        };
         put(uuid, number.unwrap_or(0).to_be_bytes());
     })
 }

@@ -25,7 +25,7 @@ struct NvmlMemory {
 }
 
 /// Returns the minor numbers of all `/dev/nvidia<N>` devices, in ascending order.
-fn minors() -> Vec<c_uint> {
+pub(crate) fn minors() -> Vec<c_uint> {
     let entries = fs::read_dir("/dev").into_iter().flatten().flatten();
     let minor = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("nvidia")?.parse().ok();
     let mut all: Vec<_> = entries.filter_map(minor).collect();
@@ -199,6 +199,15 @@ extern "C" fn nvmlDeviceGetMigMode(_device: *mut c_void, now: *mut c_uint, next:
     let mode = setting("parts").unwrap_or(0);
     put(now, mode);
     put(next, mode);
+    SUCCESS
+}
+
+/// Reports that a GPU's registration with the NVSwitch fabric is in progress, or else that it has completed.
+#[unsafe(no_mangle)]
+extern "C" fn nvmlDeviceGetGpuFabricInfo(device: *mut c_void, info: *mut [u8; 25]) -> c_int {
+    let mut fields = [0; 25];
+    fields[24] = if has_fault("fabric", minor(device)) { 2 } else { 3 };
+    put(info, fields);
     SUCCESS
 }
 

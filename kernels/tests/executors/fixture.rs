@@ -98,6 +98,7 @@ impl ExecutorFixture {
             user_home: None,
             sandbox: Sandbox::Full,
             cpu_milli: None,
+            cores: Vec::new(),
             mem_bytes: None,
             pids: None,
             reads: Vec::new(),

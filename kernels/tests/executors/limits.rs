@@ -68,11 +68,11 @@ pub(crate) fn temporary_files_are_bounded_and_private(fixture: &ExecutorFixture)
     }
 }
 
-/// This test needs no real GPU, because it only checks `CUDA_VISIBLE_DEVICES`.
+/// This test needs no real GPU, because it only checks `KOS_GPU_UUIDS`.
 pub(crate) fn gpus_have_one_task_at_a_time(fixture: &ExecutorFixture) {
     let gpu = |minor| Gpu { minor, uuid: format!("GPU-{minor}"), ..Gpu::default() };
     let task = |gpu_count, then: &str| {
-        let script = format!("echo $CUDA_VISIBLE_DEVICES; {then}");
+        let script = format!("echo $KOS_GPU_UUIDS; {then}");
         Task { gpu_count, gpus: vec![gpu(100), gpu(101)], ..fixture.script(&script) }
     };
     let first = task(1, "until [ -e go ]; do sleep 0.01; done");

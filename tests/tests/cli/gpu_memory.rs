@@ -389,7 +389,7 @@ const JOB: &str = r#"#!/usr/bin/env python3
 import os, socket
 holder = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 holder.connect(os.environ["KOS_GPU_MEMORY"])
-order = "take " + os.environ["CUDA_VISIBLE_DEVICES"]
+order = "take " + os.environ["KOS_GPU_UUIDS"]
 socket.send_fds(holder, [order.encode()], [os.open("/kos/mem/model", os.O_RDONLY)])
 text, files, _, _ = socket.recv_fds(holder, 4096, 1)
 print(text.decode(), os.pread(files[0], 2, 0))

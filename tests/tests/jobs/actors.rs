@@ -36,6 +36,9 @@ fn actor_answers_in_order_and_resumes_on_another_agent() {
     fs::write(&state, "0 0\n").expect("state");
     fs::write(jobs.dir.join("adder"), COUNTER.replace("STATE", &state.display().to_string()))
         .expect("submitted");
+    assert!(!crate::sh("cp by-name/adder/spec second", &jobs.dir).status.success());
+    wait_for("the rejection", || !jobs.dir.join("second").exists());
+    assert!(jobs.why_rejected("second").contains("job 1 uses this state file"));
     let inbox = jobs.by_name("adder").join("inbox");
     let send = |numbers: std::ops::RangeInclusive<u32>| {
         let mut inbox = File::options().append(true).open(&inbox).expect("inbox");

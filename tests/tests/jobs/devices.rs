@@ -16,7 +16,7 @@ finish() { await "grep -Eq '^it is (done|failed|lost)' $1/why"; sort $1/stdout; 
 output() { finish $(start "$@"); }
 # openable FILES OPTION...: prints the device files that a job can open.
 openable() { output "cd /dev; echo opens \$(for file in $1; do true <>\$file && echo \${file##*/}; done)" "${@:2}"; }
-GPU='echo gpu ${CUDA_VISIBLE_DEVICES: -1} $KOS_GPU_MEM'
+GPU='echo gpu ${KOS_GPU_UUIDS: -1} $KOS_GPU_MEM'
 HOLD='until [ -e /mnt/go ]; do sleep 0.05; done'
 "#;
 

@@ -74,9 +74,9 @@ fn an_image_is_the_root_of_a_jobs_files() {
     assert!(sh_as(4321, &format!("cp none {submitted}"), source.path()).status.success());
     assert_eq!(jobs.wait("none"), "126\n");
     assert!(
-        jobs.status("none", "reason").contains("/mem/none: No such file"),
+        jobs.read("none", "stderr").contains("/mem/none: No such file"),
         "{}",
-        jobs.status("none", "reason")
+        jobs.read("none", "stderr")
     );
     daemon.stop();
 }

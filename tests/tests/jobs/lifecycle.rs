@@ -189,10 +189,10 @@ fn job_that_cannot_start_reports_reason() {
     let jobs = JobsDir::of(&daemon);
     fs::write(jobs.dir.join("none"), "command = [\"no-such-program\"]\n").expect("drop");
     assert_eq!(jobs.wait("none"), "127\n");
-    assert!(jobs.status("none", "reason").contains("cannot start no-such-program"));
+    assert!(jobs.read("none", "stderr").contains("cannot start no-such-program"));
     fs::write(jobs.dir.join("interpreter"), "#!/no/such/shell\n").expect("drop");
     assert_eq!(jobs.wait("interpreter"), "127\n");
-    assert!(jobs.status("interpreter", "reason").contains("interpreter /no/such/shell does not exist"));
+    assert!(jobs.read("interpreter", "stderr").contains("interpreter /no/such/shell does not exist"));
     fs::write(
         jobs.dir.join("memory"),
         "#!/bin/bash\n#KOS --mem=64M\nx=$(head -c 200M /dev/zero | tr '\\0' x)\n",

@@ -6,6 +6,7 @@
 
 mod actors;
 mod agents;
+mod commands;
 mod devices;
 mod everyday;
 mod examples;
@@ -23,6 +24,7 @@ mod queue;
 mod quota_settings;
 mod ranks;
 mod refusals;
+mod servers;
 mod services;
 mod signed;
 mod slurm;

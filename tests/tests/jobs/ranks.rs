@@ -82,6 +82,29 @@ fn ranks_communicate_and_start_and_fail_together() {
     daemon.stop();
 }
 
+/// Rank 0 fails as soon as rank 1 is told to stop, and rank 1 exits only afterwards.
+const DEPENDENT: &str = r#"#!/bin/sh
+#KOS --ranks=2 --cpus=1
+[ $KOS_ATTEMPT = 1 ] || exit 0
+trap 'touch stopping; until [ -e failed ]; do sleep 0.05; done; sleep 1; exit 143' TERM
+echo ready
+until [ $RANK = 0 ] && [ -e stopping ]; do sleep 0.05; done
+touch failed
+exit 1
+"#;
+
+#[test]
+fn ranks_restart_although_a_peer_of_the_requeued_rank_fails_first() {
+    let mut daemon = Daemon::with_agents(2);
+    let jobs = JobsDir::of(&daemon);
+    fs::write(jobs.dir.join("pair"), DEPENDENT).expect("drop");
+    wait_for("both ranks", || jobs.read("pair", "stdout") == "ready\nready\n");
+    fs::write(jobs.by_name("pair").join("ctl"), "requeue 1").expect("requeues");
+    assert_eq!(jobs.wait("pair"), "0\n", "{}", jobs.read("pair", "status"));
+    assert_eq!(jobs.status("pair", "attempt"), "2");
+    daemon.stop();
+}
+
 #[test]
 fn multi_node_script_starts_tasks_on_every_node() {
     let mut daemon = Daemon::with_agents(4);

@@ -11,7 +11,7 @@ sign() { sha256sum <$2 | ssh-keygen -Y sign -n kosfs -f $1 >$2.sig; }
 outcome() {
     job=kos/jobs/$("$KOS" submit "$@")
     finish $job >&2
-    echo $(cat $job/wait; grep -Eo -m1 'its .sig|untrusted|has changed|cannot use' $job/why)
+    echo $(cat $job/wait; grep -Eo -m1 'its .sig|untrusted|has changed|cannot use' $job/stderr)
 }
 # check FILE OPTION...: runs a job with no, an untrusted, a valid and an outdated signature of FILE.
 check() {

@@ -26,7 +26,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Run jobs",
         &[
             "submit", "shell", "ssh", "ps", "logs", "path", "wait", "cancel", "suspend", "resume", "move",
-            "rm", "usage", "kernels", "sched",
+            "rerun", "rm", "usage", "kernels", "sched",
         ],
     ),
     ("Web console and integrations", &["login", "logout", "serve", "slurm", "csi"]),
@@ -139,7 +139,8 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("shell", "Open a shell with one GPU", "kos shell --gpus=1"),
 ("shell", "Look into a running job", "kos shell --job 12"),
 ("ssh", "Log in to the job ssh-dev, and start it with one GPU if necessary", "kos ssh dev --gpus=1"),
-("move", "Restart a job from its checkpoint on another machine", "kos move 12"),
+    ("move", "Restart a job from its checkpoint on another machine", "kos move 12"),
+    ("rerun", "Repeat the failed tasks of an array", "kos rerun --failed 12"),
 ("path", "Print the directory of your job named `web`", "kos path web"),
 ("wait", "Wait for two jobs", "kos wait 12 13"),
     ("cancel", "Cancel job 12", "kos cancel 12"),

@@ -25,6 +25,9 @@ pub(crate) enum Command {
     /// directory and can write only to the kosfs mount and to a private /tmp. The options from `--name` onwards apply
     /// only when you submit a command, which you give after `--`. When you submit a job file, set those options in the
     /// file: as keys in TOML, YAML or JSON, or in `#KOS` lines in a script.
+    ///
+    /// A command inherits your environment, including PATH and an activated Python environment, unless it runs in an
+    /// image or is a WebAssembly program. Other users cannot read the inherited variables.
     Submit(Submit),
     /// List queued and running jobs
     #[command(visible_alias = "jobs")]
@@ -60,6 +63,11 @@ pub(crate) enum Command {
     /// checkpoint setting receives the signal named in its `--signal` option. A job with neither setting is stopped and
     /// queued again at once.
     Move(Move),
+    /// Run finished jobs again
+    ///
+    /// A job keeps its ID, its environment and the files in its directory, such as checkpoints. New output is appended
+    /// to the earlier output.
+    Rerun(Rerun),
     /// Delete finished jobs, including their output and results
     Rm(Rm),
     /// Show the CPU, GPU and memory usage of jobs by month and user
@@ -79,13 +87,17 @@ pub(crate) struct Submit {
     /// Command to run, with its arguments
     #[arg(last = true, value_name = "PROGRAM")]
     pub(crate) command: Vec<String>,
-    /// Wait for the jobs to finish, and exit with their highest exit status
+    /// Wait for the jobs to finish, and exit with their highest exit status. For a service, wait until all its replicas
+    /// are healthy, and cancel it if they fail to start
     #[arg(long)]
     pub(crate) wait: bool,
     /// Start the command in the current directory, which must be on the kosfs mount. If you combine this option with
     /// `--image`, the image must contain /bin/sh
     #[arg(long, requires = COMMAND, conflicts_with = FILES)]
     pub(crate) here: bool,
+    /// Do not pass your environment to the command, except for the variables that `--env` names
+    #[arg(long, requires = COMMAND, conflicts_with = FILES)]
+    pub(crate) clean_env: bool,
     #[command(flatten)]
     pub(crate) place: MountSelector,
     #[command(flatten)]
@@ -97,6 +109,15 @@ pub(crate) struct Move {
     /// Time that a task gets to write its checkpoint
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = kos_types::units::seconds)]
     pub(crate) grace: u64,
+    #[command(flatten)]
+    pub(crate) jobs: Jobs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Rerun {
+    /// Run only the tasks of an array that have not succeeded
+    #[arg(long)]
+    pub(crate) failed: bool,
     #[command(flatten)]
     pub(crate) jobs: Jobs,
 }

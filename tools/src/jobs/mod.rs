@@ -15,8 +15,10 @@ pub(crate) mod moving;
 mod options;
 mod progress;
 pub(crate) mod ps;
+mod rerun;
 mod rm;
 pub(crate) mod sched;
+mod service_start;
 mod spec;
 pub(crate) mod submit;
 pub(crate) mod table;
@@ -60,6 +62,7 @@ pub(crate) fn run(command: &Command) -> Outcome {
         Command::Suspend(args) => send_command(&args.place, &args.jobs, "suspend"),
         Command::Resume(args) => send_command(&args.place, &args.jobs, "resume"),
         Command::Move(args) => moving::run(args),
+        Command::Rerun(args) => rerun::run(args),
         Command::Rm(args) => rm::run(args),
         Command::Usage(args) => usage::run(args),
         Command::Kernels(place) => kernels(place),

@@ -32,8 +32,9 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             },
             JobOption {
                 key: "env",
-                value: "NAME=VALUE",
-                help: "Set an environment variable. Repeat the option for several variables",
+                value: "NAME[=VALUE]",
+                help: "Set an environment variable. Without a value, pass your own, which keeps a secret off the \
+                       command line. Repeat the option for several variables",
             },
             JobOption {
                 key: "idle",
@@ -107,7 +108,8 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "pids",
                 value: "N",
-                help: "Maximum number of processes and threads per task [default: 4096]",
+                help: "Maximum number of processes and threads per task [default: 8192, plus 1024 for each \
+                       core and 4096 for each GPU]",
             },
             JobOption {
                 key: "fuel",
@@ -123,7 +125,7 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "array",
                 value: "RANGE",
-                help: "Run the program as an array of tasks. RANGE is a count, or \
+                help: "Run the program as an array of tasks. RANGE is a count, a list such as 3,17,42, or \
                        FIRST-LAST[:STEP][%MAX_RUNNING] such as 1-100:10%4. Each task finds its index in \
                        $KOS_TASK",
             },

@@ -74,8 +74,15 @@ mod tests {
     }
 
     #[test]
+    fn variable_without_a_value_is_inherited() {
+        let text = to_toml(&[("env", words(&["A=1,2", "TOKEN"]))], &words(&["true"]));
+        let spec = parse(text.as_bytes()).expect(&text);
+        assert_eq!((spec.env, spec.inherited_names), (vec![("A".into(), "1,2".into())], words(&["TOKEN"])));
+    }
+
+    #[test]
     fn invalid_values_reach_the_spec_parser() {
-        for (key, value) in [("cpus", "many"), ("env", "A"), ("env", "PATH=/")] {
+        for (key, value) in [("cpus", "many"), ("env", "HOME"), ("env", "PATH=/")] {
             let text = to_toml(&[(key, words(&[value]))], &words(&["true"]));
             let refused = parse(text.as_bytes()).expect_err(&text).to_string();
             assert!(refused.starts_with("line 2: "), "{refused}");

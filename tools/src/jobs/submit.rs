@@ -2,9 +2,11 @@
 
 use super::args::Submit;
 use super::tree::{JobHandle, JobsDir};
-use super::{here, spec, wait};
+use super::{here, service_start, spec, wait};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use kos_core::job::sched::is_unschedulable;
+use kos_core::job::spec::INHERIT_MARK;
+use kos_core::job::{ENVIRONMENT_UNKNOWN, UNNAMED_MARK};
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
@@ -42,8 +44,12 @@ pub(super) fn run(args: &Submit) -> Outcome {
         match job {
             Ok(job) => {
                 print_line(job.id);
-                if let Some(why) = why_unschedulable(&job) {
+                let why = first_explanation(&job);
+                if let Some(why) = why.lines().next().filter(|line| is_unschedulable(line)) {
                     print_error(format_args!("job {} is waiting: {why}", job.id));
+                }
+                if why.contains(ENVIRONMENT_UNKNOWN) {
+                    print_error(format_args!("warning: {ENVIRONMENT_UNKNOWN}"));
                 }
                 jobs.push(job);
             }
@@ -54,6 +60,10 @@ pub(super) fn run(args: &Submit) -> Outcome {
         }
     }
     if args.wait {
+        let (services, jobs): (Vec<_>, Vec<_>) = jobs.into_iter().partition(service_start::is_service);
+        for service in &services {
+            status = status.max(service_start::await_verdict(service)?);
+        }
         status = status.max(wait::until_finished(&jobs)?);
     }
     Ok(Exit::Job(status))
@@ -101,15 +111,30 @@ fn command(tree: &JobsDir, args: &Submit) -> Outcome<JobHandle> {
     let options = &args.options.0;
     let name = options.iter().find(|(key, _)| *key == "name").and_then(|(_, names)| names.last());
     let is_unnamed_service = name.is_none() && options.iter().any(|(key, _)| *key == "port");
-    let mark = if is_unnamed_service { kos_core::job::UNNAMED_MARK } else { "" };
-    let name = name.or_else(|| args.command.first()).map(String::as_str).unwrap_or_default();
+    // An image has its own environment, and a WebAssembly program gets only what it is given.
+    let is_foreign = options.iter().any(|(key, _)| *key == "image") || args.command[0].ends_with(".wasm");
+    // The mount cannot tell an empty environment from an unknown one.
+    let inherits = !args.clean_env && !is_foreign && std::env::vars_os().next().is_some();
+    let marks = [(inherits, INHERIT_MARK), (is_unnamed_service, UNNAMED_MARK)];
+    let marks: String = marks.into_iter().filter_map(|(applies, mark)| applies.then_some(mark)).collect();
+    let name = name.map_or_else(|| default_name(&args.command[0]), String::as_str);
     let command = if args.here {
         here::wrap(&args.place.dir()?, &args.command)?
     } else {
         here::warn_about_relative_paths(&args.command);
         args.command.clone()
     };
-    submit(tree, Path::new(name), (spec::to_toml(options, &command) + mark).as_bytes(), 0o666)
+    submit(tree, Path::new(name), (spec::to_toml(options, &command) + &marks).as_bytes(), 0o666)
+}
+
+/// Returns the name for a job whose command starts with `program`. Every user can read the name. By mistake, `program`
+/// may be a whole command line or an assignment such as `TOKEN=secret`, so only its first word counts.
+pub(crate) fn default_name(program: &str) -> &str {
+    let is_separator = |c: char| c.is_whitespace() || c == '=';
+    let first =
+        program.split(is_separator).find(|word| !word.is_empty()).filter(|_| !Path::new(program).is_file());
+    let path = first.unwrap_or(program);
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 /// Submits a job and returns it. `text` is the contents of the job file. The last component of `path` is the
@@ -254,10 +279,14 @@ fn await_listed(job: &JobHandle) {
 
 /// Says why no node can run a new job, if that is so. The job stays queued, because a suitable node may join later.
 pub(crate) fn why_unschedulable(job: &JobHandle) -> Option<String> {
+    first_explanation(job).lines().next().filter(|line| is_unschedulable(line)).map(str::to_owned)
+}
+
+/// Returns the file `why` of a new job.
+fn first_explanation(job: &JobHandle) -> String {
     await_listed(job);
     // Ignore read errors, because the job may already have run and been removed.
-    let why = job.read("why").unwrap_or_default();
-    why.lines().next().filter(|line| is_unschedulable(line)).map(str::to_owned)
+    job.read("why").unwrap_or_default()
 }
 
 /// Returns the reason why a job file was rejected, if the error from close(2) indicates a rejection.

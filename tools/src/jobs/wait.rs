@@ -6,7 +6,8 @@ use super::progress;
 use super::tree::{JobHandle, JobsDir};
 use crate::cli::progress::{draw, terminal_width};
 use crate::cli::{Exit, Outcome, print_error};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, SystemTime};
 use std::{fs, panic, thread};
@@ -49,7 +50,7 @@ pub(crate) fn until_finished(jobs: &[JobHandle]) -> Outcome<u8> {
                 };
                 let why = match status.display("reason").as_str() {
                     "-" => String::new(),
-                    reason => format!(": {reason}"),
+                    reason => format!(": {}", start_failure(job, reason).as_deref().unwrap_or(reason)),
                 };
                 print_error(format_args!("job {} {how}{why}", job.id));
             }
@@ -57,6 +58,20 @@ pub(crate) fn until_finished(jobs: &[JobHandle]) -> Outcome<u8> {
         }
     }
     Ok(highest)
+}
+
+/// Returns the details of a failed start, if the caller may read them.
+fn start_failure(job: &JobHandle, reason: &str) -> Option<String> {
+    const TAIL_BYTES: u64 = 4096;
+    let mut errors =
+        reason.starts_with(kos_types::START_FAILURE).then(|| File::open(job.dir.join("stderr")))?.ok()?;
+    errors.seek(SeekFrom::Start(errors.metadata().ok()?.len().saturating_sub(TAIL_BYTES))).ok()?;
+    let mut tail = Vec::new();
+    errors.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
+    String::from_utf8_lossy(&tail)
+        .lines()
+        .rev()
+        .find_map(|line| Some(line.strip_prefix("kosfs: ")?.to_owned()))
 }
 
 /// Waits for the jobs on another thread while this thread draws the progress line.

@@ -70,13 +70,16 @@ impl<K: Ord + Clone + Send, V: Clone + Send> LookupCache<K, V> {
     }
 
     fn refresh(&self, key: &K) {
-        let answer = (self.look_up)(key).map_err(|e| e.to_string());
+        let found = (self.look_up)(key);
+        let is_certain = found.is_ok();
+        let answer = found
+            .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(e.to_string()) });
         let mut state = lock(&self.state);
         state.running -= 1;
         if let Some(entry) = state.entries.get_mut(key) {
             let ttl = if matches!(answer, Ok(Some(_))) { FOUND_TTL } else { MISSING_TTL };
             (entry.began, entry.expires) = (None, Instant::now() + ttl);
-            if answer.is_ok() || !matches!(entry.answer, Some(Ok(_))) {
+            if is_certain || !matches!(entry.answer, Some(Ok(_))) {
                 entry.answer = Some(answer);
             }
         }
@@ -107,6 +110,22 @@ mod tests {
         assert_eq!(lock(&CACHE.state).running, RUNNING_MAX);
         drop(closed);
         assert_eq!(CACHE.get(&3, LONG).expect("answers"), Some(3));
+    }
+
+    #[test]
+    fn unavailable_entry_stays_known_but_a_deleted_entry_does_not() {
+        static CALLS: AtomicU32 = AtomicU32::new(0);
+        static CACHE: LookupCache<u32, u32> =
+            LookupCache::new(|_| match CALLS.fetch_add(1, Ordering::SeqCst) {
+                1 => Ok(Some(7)),
+                0 | 2 => Err(io::ErrorKind::NotFound.into()),
+                _ => Ok(None),
+            });
+        let answers = [(); 4].map(|()| {
+            lock(&CACHE.state).entries.values_mut().for_each(|entry| entry.expires = Instant::now());
+            CACHE.get(&1, LONG).expect("answers")
+        });
+        assert_eq!(answers, [None, Some(7), Some(7), None]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use cache::LookupCache;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An entry of the `passwd` database.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct User {
     pub name: String,
@@ -25,7 +25,7 @@ pub struct User {
 }
 
 /// A user, and the names of the groups with which one of the user's processes runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Account {
     pub user: User,
@@ -42,7 +42,10 @@ static ACCOUNTS: LookupCache<(u32, Vec<u32>), Account> = LookupCache::new(|(uid,
     let Some(user) = name_service::user(*uid)? else { return Ok(None) };
     let mut groups = Vec::new();
     for &gid in gids {
-        groups.extend(name_service::group_name(gid)?.map(|name| (gid, name)));
+        match name_service::group_name(gid) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            name => groups.extend(name?.map(|name| (gid, name))),
+        }
     }
     Ok(Some(Account { user, groups }))
 });

@@ -13,7 +13,8 @@ const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// The signature that the four lookup functions share.
 type Lookup<K, E> = unsafe extern "C" fn(K, *mut E, *mut c_char, usize, *mut *mut E) -> c_int;
 
-/// Calls `function` with ever larger buffers, and passes the entry to `convert` while its buffer is alive.
+/// Calls `function` with ever larger buffers, and passes the entry to `convert` while its buffer is alive. The
+/// error `NotFound` means that the entry is either missing or unavailable.
 ///
 /// # Safety
 /// `key` must be valid for `function`.
@@ -31,8 +32,10 @@ unsafe fn look_up<K: Copy, E, T>(
             // SAFETY: after a success, the result is null or points to the initialized entry.
             0 => return Ok(unsafe { found.as_ref() }.map(convert)),
             libc::ERANGE if buffer.len() < BUFFER_BYTES_MAX => buffer.resize(buffer.len() * 4, 0),
-            // Some modules report a missing entry or their own absence in this way.
-            libc::ENOENT | libc::ESRCH | libc::EBADF | libc::EPERM => return Ok(None),
+            // nslcd and sssd report an outage in this way, but other modules report a missing entry.
+            libc::ENOENT | libc::ESRCH | libc::EBADF | libc::EPERM => {
+                return Err(io::ErrorKind::NotFound.into());
+            }
             code => return Err(io::Error::from_raw_os_error(code)),
         }
     }

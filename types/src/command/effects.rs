@@ -98,6 +98,7 @@ impl OpEffects {
             | JobOp::CancelTask(..)
             | JobOp::Move { .. }
             | JobOp::Enter(..)
+            | JobOp::Rerun { .. }
             | JobOp::Requeue(..) => (JobChange::Records, false),
             JobOp::Open { .. }
             | JobOp::SetTaskCount(..)
@@ -106,6 +107,7 @@ impl OpEffects {
             | JobOp::End { .. }
             | JobOp::Quarantine(_)
             | JobOp::ChargeGpus(..)
+            | JobOp::RecordAccount(_)
             | JobOp::Policy(_) => (JobChange::Records, true),
             JobOp::Quotas(_) => (JobChange::Quotas, true),
         };

@@ -1,8 +1,8 @@
-//! Stores the environment variables that a Slurm job inherits from its submitter. The job's `--export` option
-//! selects the variables. They may contain passwords, so they are kept in a separate record that is never
-//! sent to mounts.
+//! Stores the environment variables that a job inherits from its submitter. They may contain passwords, so they are
+//! kept in a separate record that is never sent to mounts.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -33,45 +33,66 @@ const UMASK_XATTR: &[u8] = b"user.kos-umask";
 /// Environment variables as `(name, value)` pairs.
 pub type Variables = Vec<(String, String)>;
 
-/// Stores the environment variables that the job's `--export` option selects. `env` is the submitter's
-/// environment, as NUL-terminated `NAME=VALUE` entries. It is empty if the environment is unknown.
+/// Whether a job inherits all variables that [`is_exportable`] accepts.
+fn inherits_all(spec: &Spec) -> bool {
+    spec.inherits_all || spec.slurm.as_ref().is_some_and(|slurm| slurm.export == Export::All)
+}
+
+/// Returns the variables that a job inherits by name.
+fn inherited_names(spec: &Spec) -> impl Iterator<Item = &String> {
+    let exported = match spec.slurm.as_ref().map(|slurm| &slurm.export) {
+        Some(Export::Named(names)) => &names[..],
+        _ => &[],
+    };
+    exported.iter().chain(&spec.inherited_names)
+}
+
+fn inherits_any(spec: &Spec) -> bool {
+    inherits_all(spec) || inherited_names(spec).next().is_some()
+}
+
+/// Stores the environment variables that a job inherits. `env` is the submitter's environment, as NUL-terminated
+/// `NAME=VALUE` entries. It is empty if the environment is unknown.
 pub(super) fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
-    let export = spec.slurm.as_ref().map_or(&Export::Nothing, |slurm| &slurm.export);
     let invalid = |why: String| Err(Error::new(Kind::Invalid, why));
-    // If `env` is empty, keep any environment that is already stored. This case arises when a new process
-    // takes over a mount while a job file is open. That process may submit the file again, without knowing
-    // the submitter's environment.
     let is_stored = txn.tables.get(&keys::job_env(id))?.is_some();
-    match export {
-        Export::Nothing if is_stored => txn.tables.delete(keys::job_env(id)),
-        Export::Nothing => {}
-        _ if env.len() > limits::JOB_ENV_BYTES_MAX => {
-            let max = limits::JOB_ENV_BYTES_MAX >> 10;
-            return invalid(format!(
-                "export: the environment exceeds the limit of {max} KiB; use --export=NONE,NAME=VALUE"
-            ));
+    if !inherits_any(spec) {
+        if is_stored {
+            txn.tables.delete(keys::job_env(id));
         }
-        _ if env.is_empty() && is_stored => {}
-        Export::Named(names) if env.is_empty() => {
-            let name = &names[0];
-            return invalid(format!(
-                "export={name}: the variable's value is unknown; submit the file with cp or `kos submit`, \
-                 or write {name}=VALUE"
-            ));
-        }
-        Export::All if env.is_empty() => {}
-        Export::All | Export::Named(_) => {
-            let all = variables(env);
-            let is_in_job = all.iter().any(|(name, _)| name == "KOS_JOB_ID");
-            let wanted = all.into_iter().filter(|(name, _)| match export {
-                Export::Named(names) => names.contains(name),
-                _ => is_exportable(name) && !(is_in_job && RANK_NAMES.contains(&format!(" {name} "))),
-            });
-            let encoded: String =
-                wanted.flat_map(|(name, value)| [name, "=".into(), value, "\0".into()]).collect();
-            txn.tables.put(keys::job_env(id), encoded.into_bytes());
-        }
+        return Ok(());
     }
+    if env.len() > limits::JOB_ENV_BYTES_MAX {
+        let max = limits::JOB_ENV_BYTES_MAX >> 10;
+        let advice =
+            if spec.slurm.is_some() { "--export=NONE,NAME=VALUE" } else { "--clean-env and NAME=VALUE" };
+        return invalid(format!("the environment exceeds the limit of {max} KiB; use {advice}"));
+    }
+    if env.is_empty() {
+        // Keep a stored environment. A process that takes over a mount while a job file is open may submit the file
+        // again, without knowing the submitter's environment.
+        return inherited_names(spec).next().filter(|_| !is_stored).map_or(Ok(()), |name| {
+            invalid(format!(
+                "the value of the variable {name} is unknown; submit the file with cp or `kos submit`, or write \
+                 {name}=VALUE"
+            ))
+        });
+    }
+    let all = variables(env);
+    let present: BTreeSet<&str> = all.iter().map(|(name, _)| &**name).collect();
+    if let Some(name) = spec.inherited_names.iter().find(|name| !present.contains(&***name)) {
+        return invalid(format!("env: the variable {name:?} is not set; export it, or write NAME=VALUE"));
+    }
+    let (named, is_in_job) = (BTreeSet::from_iter(inherited_names(spec)), present.contains("KOS_JOB_ID"));
+    let is_wanted = |name: &String| {
+        named.contains(name)
+            || inherits_all(spec)
+                && is_exportable(name)
+                && !(is_in_job && RANK_NAMES.contains(&format!(" {name} ")))
+    };
+    let wanted = all.iter().filter(|(name, _)| is_wanted(name));
+    let encoded: String = wanted.flat_map(|(name, value)| [name, "=", value, "\0"]).collect();
+    txn.tables.put(keys::job_env(id), encoded.into_bytes());
     Ok(())
 }
 
@@ -96,7 +117,7 @@ fn variables(env: &[u8]) -> Variables {
 /// # Errors
 /// `Io` if the metadata cannot be read.
 pub fn environment<T: MetadataRead>(tables: &T, id: JobId, spec: &Spec) -> Result<Option<Variables>> {
-    if spec.slurm.as_ref().is_none_or(|slurm| slurm.export == Export::Nothing) {
+    if !inherits_any(spec) {
         return Ok(Some(Variables::new()));
     }
     Ok(tables.get(&keys::job_env(id))?.map(|env| variables(&env)))

@@ -18,6 +18,9 @@ pub const NOT_YET_SCHEDULED: &str = "it has just come in and has not been schedu
 /// The warning for a job that asks for temporary disk space in a cluster that has none.
 pub const TMP_IN_MEMORY: &str = "--tmp has no effect, because the job's /tmp is not on a disk of its own; an \
     administrator can set tmp_dir in sched/policy";
+/// The warning for a command that should inherit its submitter's environment, but cannot.
+pub const ENVIRONMENT_UNKNOWN: &str = "the job does not inherit your environment, because the mount cannot see your \
+    process; set its variables with --env NAME=VALUE";
 /// The categories of reasons why a job waits, as used in job filters.
 pub const WHY_KINDS: [&str; 9] =
     ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
@@ -125,7 +128,7 @@ pub fn spec_warnings<T: MetadataRead>(tables: &T, id: JobId, text: &[u8]) -> Res
         unmet += &format!("\n{TMP_IN_MEMORY}");
     }
     if environment(tables, id, &spec)?.is_none() {
-        unmet += ENVIRONMENT;
+        unmet += &if spec.inherits_all { format!("\n{ENVIRONMENT_UNKNOWN}") } else { ENVIRONMENT.into() };
     }
     Ok(unmet)
 }

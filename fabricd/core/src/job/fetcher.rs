@@ -38,7 +38,7 @@ pub(crate) fn submit_fetcher<T: MetadataRead>(
     match previous.map(|id| read::job(&txn.tables, id)) {
         Some(Ok(job)) if !job.state.is_ended() => drop(lifecycle::cancel(txn, job.id)?),
         Some(Ok(job)) if job.submitter == submitter && is_reusable(&txn.tables, &job, &text)? => {
-            return Ok(lifecycle::rerun(txn, job)?.id);
+            return Ok(super::rerun::requeue_tasks(txn, job, false)?.id);
         }
         Some(Err(e)) if e.kind() != Kind::NotFound => return Err(e),
         _ => {}

@@ -7,11 +7,8 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
 
-use kos_types::{
-    EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Result, TaskCounts, Time, Usage, limits,
-};
+use kos_types::{EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Result, Time, Usage, limits};
 
 use super::state::{EXIT_CANCELLED, finish_if_complete, mark_ended, put_task, recompute_state};
 use super::submit::put;
@@ -87,25 +84,6 @@ fn stop_predecessors<T: MetadataRead>(txn: &mut Txn<'_, T>, job: Job) -> Result<
     read::job(&txn.tables, job.id)
 }
 
-/// Queues all tasks of a finished job again, and forgets their failures.
-///
-/// The tasks' attempt numbers are not reset. A disconnected worker may still report an attempt of the earlier
-/// run, which must not be mistaken for a new attempt.
-pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job) -> Result<Job> {
-    let total = job.tasks.total;
-    let recorded = read::tasks(&txn.tables, job.id, 0, total as usize)?;
-    let attempt = recorded.iter().map(|task| task.attempt).fold(job.attempt, u32::max);
-    for index in 0..total {
-        put_task(txn, job.id, &JobTask { attempt, ..new_task(index, txn.now) });
-    }
-    job.tasks = TaskCounts { total, started: total, requeued: total, running: 0, done: 0 };
-    (job.state, job.cancel, job.exit, job.failures) = (JobState::Ready, false, None, 0);
-    (job.submitted, job.started, job.ended) = (txn.now, None, None);
-    (job.reason, job.node, job.usage) = (String::new(), String::new(), Usage::default());
-    txn.tables.put(keys::job_active(job.id), Vec::new());
-    put(txn, job)
-}
-
 /// Sets a job's number of tasks. For some jobs, this number is decided only just before they start. Has no
 /// effect once a task has started.
 pub(super) fn set_task_count<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, tasks: u32) -> Result<Job> {
@@ -131,7 +109,7 @@ fn skip_cancelled<T: MetadataRead>(txn: &Txn<'_, T>, job: &mut Job) -> Result<()
 }
 
 /// Returns the record of a task that has not been attempted yet.
-const fn new_task(index: u32, now: Time) -> JobTask {
+pub(super) const fn new_task(index: u32, now: Time) -> JobTask {
     JobTask {
         index,
         state: JobState::Ready,

@@ -8,6 +8,7 @@
 //!
 //! - `spec` parses job files.
 //! - `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
+//! - `rerun` queues a finished job again.
 //! - `privacy` decides who may read a job's files.
 //! - `sched` decides where tasks run.
 //! - `plan` decides when running tasks are paused or stopped.
@@ -16,6 +17,7 @@
 //! - `rollout` updates a service to a new version.
 
 mod accounting;
+mod accounts;
 mod address;
 mod admission;
 mod callback;
@@ -36,6 +38,7 @@ mod record;
 mod remove;
 mod replace;
 pub mod requests;
+mod rerun;
 pub mod rollout;
 pub mod sched;
 pub mod signed;
@@ -51,10 +54,14 @@ pub mod watchdog;
 use kos_types::{JobId, JobOp, Reply, Result};
 
 pub use accounting::{UsageAccount, UsageTotals, monthly_usage};
+pub use accounts::recorded_account;
 pub use address::{SERVICES_MAX, UNNAMED_MARK, port};
 pub(crate) use dependencies::resolve_backlog;
 pub use environment::{Variables, environment, is_exportable, umask};
-pub use explain::{NOT_YET_SCHEDULED, TMP_IN_MEMORY, WHY_KINDS, spec_warnings, state_kind, why, why_kind};
+pub use explain::{
+    ENVIRONMENT_UNKNOWN, NOT_YET_SCHEDULED, TMP_IN_MEMORY, WHY_KINDS, spec_warnings, state_kind, why,
+    why_kind,
+};
 pub(crate) use fetcher::submit_fetcher;
 pub use filter::JobListFilter;
 pub use image::{download_progress, find_image, missing_image_hint};
@@ -116,6 +123,11 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         JobOp::ChargeGpus(id, usage) => accounting::charge_gpus(txn, *id, *usage)?,
         JobOp::CorrectStart { id, task, lasted_ms } => {
             accounting::correct_start(txn, *id, *task, *lasted_ms)?
+        }
+        JobOp::Rerun { id, only_failed } => rerun::rerun(txn, *id, *only_failed)?,
+        JobOp::RecordAccount(account) => {
+            accounts::record(txn, account);
+            return Ok(Reply::Done);
         }
         JobOp::Quarantine(id) => lifecycle::quarantine(txn, *id)?,
         JobOp::Policy(text) => {

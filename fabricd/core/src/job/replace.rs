@@ -6,7 +6,7 @@
 
 use alloc::format;
 
-use kos_types::{Error, FileKind, Job, Kind, Result};
+use kos_types::{Error, FileKind, Job, JobId, Kind, Result, limits};
 
 use super::spec::Spec;
 use super::tree::INBOX;
@@ -14,8 +14,28 @@ use super::{read, tree};
 use crate::txn::Txn;
 use crate::{MetadataRead, namespace};
 
+/// Refuses an actor that would wait for ever for the lock on its state file. The actors of other users are private, so
+/// only the lock keeps them apart.
+fn check_state_file<T: MetadataRead>(tables: &T, job: &Job, spec: &Spec) -> Result<()> {
+    let Some(path) = &spec.actor else { return Ok(()) };
+    for other in read::active(tables, JobId(0), limits::JOBS_MAX as usize)? {
+        let runs_beside =
+            other.submitter.uid == job.submitter.uid && !other.cancel && !job.after.contains(&other.id);
+        // Only actors have an inbox, and parsing every job would be slow.
+        if runs_beside
+            && crate::read::dentry(tables, other.dir, INBOX)?.is_some()
+            && read::spec(tables, &other).is_ok_and(|other| other.actor.as_ref() == Some(path))
+        {
+            let why = format!("actor: job {} uses this state file; cancel that job first", other.id.0);
+            return Err(Error::new(Kind::Invalid, why));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that a new job may replace its predecessors, and links their messages and replies into its directory.
 pub(super) fn inherit_messages<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &Spec) -> Result<()> {
+    check_state_file(&txn.tables, job, spec)?;
     let Some(&newest) = job.after.last().filter(|_| spec.is_replaceable()) else { return Ok(()) };
     let refused = |id: u64, why: &str| Error::new(Kind::Invalid, format!("cannot replace job {id}: {why}"));
     for &id in &job.after {

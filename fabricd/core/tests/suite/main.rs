@@ -42,6 +42,7 @@ mod pool;
 mod quotas;
 mod ranks;
 mod recode;
+mod rerun;
 mod rng;
 mod sched;
 mod sealed_cache;

@@ -1,24 +1,25 @@
-//! Finds the cause when a distributed job with GPUs fails.
+//! Finds the cause when a distributed job fails.
 //!
-//! The first exit that is recorded decides whether such a job fails or restarts. When a GPU breaks, a rank on
-//! a healthy GPU often exits first, because it loses its peer. The runner therefore stops the other ranks
-//! before it records any exit. Their agents then check their GPUs, and an exit that blames a GPU is recorded
+//! The first exit that is recorded decides whether such a job fails or restarts. When kosfs loses or stops one rank, or
+//! a GPU breaks, another rank often exits first, because it loses its peer. The runner therefore stops the other ranks
+//! and waits for their outcomes before it records any exit. An outcome that the program has not caused is recorded
 //! first.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kos_kernels::{Attempt, Ended};
+use kos_types::JobId;
 
 use super::{AttemptOutcome, RunnerState, attempt, id};
-use crate::jobs::agent_protocol::GPU_LOST;
+use crate::jobs::agent_protocol::{GPU_LOST, OUTPUT_LOST};
 
 /// How long the runner delays recording a failed rank's exit while it waits for the job's other ranks. The
-/// time is enough to kill those ranks and to check their GPUs.
+/// time is enough to kill those ranks and to check their GPUs, or for the lease of a dead agent to expire.
 const WAIT_MAX: Duration = Duration::from_mins(1);
 
-/// The task exits that the runner holds back after one rank (process) of a distributed job has failed, until
-/// it knows whether a GPU was the cause. There is at most one exit for each rank.
+/// The exits that the runner holds back after one rank of a distributed job has failed, until it knows the cause. There
+/// is at most one exit for each rank.
 pub(super) struct RankFailure {
     since: Instant,
     /// The exits in order of arrival, each with the ID of the worker that reported it.
@@ -28,13 +29,15 @@ pub(super) struct RankFailure {
 }
 
 impl RankFailure {
-    /// Returns the position of the first exit that a faulty GPU caused.
-    fn gpu_fault(&self) -> Option<usize> {
-        self.exits.iter().position(|(_, ended)| ended.reason.starts_with(GPU_LOST))
+    /// Returns the position of the first exit that a faulty GPU or a failed mount caused.
+    fn machine_fault(&self) -> Option<usize> {
+        self.exits
+            .iter()
+            .position(|(_, ended)| [GPU_LOST, OUTPUT_LOST].iter().any(|why| ended.reason.starts_with(why)))
     }
 
     fn is_decided(&self, now: Instant) -> bool {
-        self.awaited.is_empty() || self.gpu_fault().is_some() || now >= self.since + WAIT_MAX
+        self.awaited.is_empty() || self.machine_fault().is_some() || now >= self.since + WAIT_MAX
     }
 }
 
@@ -42,17 +45,16 @@ impl RunnerState {
     /// Queues an attempt's exit for recording, unless the exit must wait for the job's other ranks.
     pub(super) fn on_attempt_ended(&mut self, worker: u64, ended: Ended) {
         let key @ (job, _) = id(ended.attempt);
-        let has_gpu_ranks =
-            self.active.jobs.get(&job).is_some_and(|entry| entry.spec.ranks.is_some() && entry.spec.gpus > 0);
+        let has_ranks = self.active.jobs.get(&job).is_some_and(|entry| entry.spec.ranks.is_some());
         let is_unexpected = self.runs.get(&key).is_some_and(|assigned| {
             attempt(&assigned.run) == ended.attempt && assigned.run.terminate_sent_ms.is_none()
         });
-        if has_gpu_ranks && is_unexpected && !self.moves.contains(ended.attempt) && ended.exit != 0 {
-            let ranks = self.runs.range((job, 0)..=(job, u32::MAX)).map(|(_, rank)| attempt(&rank.run));
+        if has_ranks && is_unexpected && !self.is_being_stopped(ended.attempt) && ended.exit != 0 {
+            let awaited = self.ranks_of(job).collect();
             self.rank_failures.entry(job).or_insert_with(|| RankFailure {
                 since: Instant::now(),
                 exits: Vec::new(),
-                awaited: ranks.collect(),
+                awaited,
             });
         }
         if let Some(failure) = self.rank_failures.get_mut(&job) {
@@ -69,25 +71,40 @@ impl RunnerState {
         self.outcomes.push_back(AttemptOutcome::Ended(worker, ended));
     }
 
+    /// Returns a job's attempts whose outcomes are not recorded yet, including those of disconnected workers.
+    fn ranks_of(&self, job: JobId) -> impl Iterator<Item = Attempt> {
+        let all = (job, 0)..=(job, u32::MAX);
+        let connected = self.runs.range(all.clone()).map(|(_, rank)| attempt(&rank.run));
+        connected.chain(self.disconnected.range(all).map(|(_, rank)| attempt(&rank.run)))
+    }
+
+    /// Whether an attempt ends because it is requeued or moved, or because its machine stops.
+    fn is_being_stopped(&self, rank: Attempt) -> bool {
+        let entry = self.active.jobs.get(&id(rank).0);
+        entry.is_some_and(|entry| entry.cancelled.contains_key(&rank.task)) || self.stops.ends(rank)
+    }
+
     /// Queues the held-back exits of a failed distributed job for recording, once the runner has finished
-    /// waiting for the job's other tasks.
+    /// waiting for the job's other tasks. The loss of a worker is never held back, so it is recorded before them.
     pub(super) fn release_rank_failures(&mut self) {
-        for failure in self.rank_failures.values_mut() {
-            failure
-                .awaited
-                .retain(|&rank| self.runs.get(&id(rank)).is_some_and(|own| attempt(&own.run) == rank));
-        }
         let now = Instant::now();
-        for (_, mut failure) in self.rank_failures.extract_if(.., |_, failure| failure.is_decided(now)) {
-            if let Some(at) = failure.gpu_fault() {
+        for (job, mut failure) in std::mem::take(&mut self.rank_failures) {
+            failure.awaited = self.ranks_of(job).filter(|rank| failure.awaited.contains(rank)).collect();
+            if !failure.is_decided(now) {
+                self.rank_failures.insert(job, failure);
+                continue;
+            }
+            if let Some(at) = failure.machine_fault() {
                 failure.exits.swap(0, at);
-                // The attempt on the faulty GPU must count as lost rather than as terminated on request, so
+                // That attempt must count as lost rather than as terminated on request, so
                 // clear the record of the termination request.
                 let cause = failure.exits[0].1.attempt;
                 if let Some(assigned) = self.runs.get_mut(&id(cause)).filter(|own| attempt(&own.run) == cause)
                 {
                     assigned.run.terminate_sent_ms = None;
                 }
+            } else {
+                failure.exits.sort_by_key(|(_, ended)| !self.is_being_stopped(ended.attempt));
             }
             self.outcomes.extend(
                 failure.exits.into_iter().map(|(worker, ended)| AttemptOutcome::Ended(worker, ended)),

@@ -16,7 +16,6 @@ use crate::jobs::agent_protocol::SITE;
 use crate::jobs::ranks::Ranks;
 use crate::jobs::schedule::{Delay, ScheduledTask};
 use crate::jobs::task::{build_task, require_signature};
-use crate::jobs::user::JobUser;
 use crate::jobs::workers::Worker;
 
 /// The exit status of a task that could not be started, following the shell convention.
@@ -72,7 +71,7 @@ impl RunnerState {
         let mut tasks: Vec<ScheduledTask> = Vec::new();
         let (mut later, mut again_ms) = (BTreeMap::new(), None::<u64>);
         let cores: u32 = nodes.iter().map(|node| node.capacity.cpus).sum();
-        let mut fetchers = Vec::new();
+        let (mut fetchers, without_account) = (Vec::new(), self.look_up_accounts()?);
         for (&job, entry) in &self.active.jobs {
             if entry.spec.upstream.is_some() {
                 if !self.place_fetchers(entry, (&ids, &nodes), &mut fetchers) {
@@ -122,7 +121,7 @@ impl RunnerState {
             {
                 later.insert(job, (Arc::clone(&entry.request), Delay::until(&entry.job, until_ms)));
             }
-            if !queued.is_empty() && JobUser::lookup(&entry.job.submitter).is_err() {
+            if !queued.is_empty() && without_account.contains(&job) {
                 later.insert(job, (Arc::clone(&entry.request), Delay::Account));
                 again_ms = again_ms.into_iter().chain([now_ms + ACCOUNT_POLL_MS]).min();
                 continue;
@@ -331,7 +330,8 @@ impl RunnerState {
             let workers: Vec<_> = parts().filter_map(|part| self.workers().get(part.worker)).collect();
             Ranks::new(job, &entry.spec, parts().map(|part| part.run.attempt).max().unwrap_or(1), &workers)
         });
-        let mut task = build_task(job, attempt, entry.spec.clone(), target, submitter_env, ranks.as_ref())?;
+        let submitter = (self.user_of(entry)?, submitter_env);
+        let mut task = build_task(job, attempt, entry.spec.clone(), target, submitter, ranks.as_ref())?;
         let shared_gpu = self.runs.get(&id(attempt)).and_then(|assigned| assigned.shared_gpu);
         task.gpu_share = shared_gpu.map(|id| GpuShare { id, milli: entry.request.need.gpu_milli });
         if job::signed::needs_signature(&*self.node.db, &entry.spec)? {

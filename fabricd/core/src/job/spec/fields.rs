@@ -43,6 +43,10 @@ pub struct Spec {
     pub args: Vec<String>,
     /// Environment variables as `(name, value)` pairs.
     pub env: Vec<(String, String)>,
+    /// The variables whose values come from the submitter's environment.
+    pub inherited_names: Vec<String>,
+    /// Whether the job file has the line [`super::INHERIT_MARK`].
+    pub inherits_all: bool,
     /// The file mode creation mask. It defaults to the submitter's.
     pub umask: Option<u32>,
     /// The users who may read the job's specification, output and directories.

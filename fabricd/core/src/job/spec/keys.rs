@@ -42,6 +42,8 @@ impl Default for Spec {
             upstream: None,
             args: Vec::new(),
             env: Vec::new(),
+            inherited_names: Vec::new(),
+            inherits_all: false,
             umask: None,
             readers: Readers::Owner,
             idle_secs: None,
@@ -332,14 +334,23 @@ fn command(item: &SpecItem) -> Result<Vec<String>, SpecError> {
     }
 }
 
-/// Parses `env`, which is either a table or one `NAME=VALUE` string.
+/// Parses `env`, which is a table, a `NAME=VALUE` or `NAME` string, or a list of such strings.
 fn environment(spec: &mut Spec, item: &SpecItem) -> Result<(), SpecError> {
-    if let SpecValue::Text(text) = &item.value {
-        let (name, value) =
-            text.split_once('=').ok_or_else(|| item.error(format!("env={text}: --env=NAME=VALUE")))?;
-        return variable(spec, name, &SpecItem::text(item.line, value));
+    let words = match &item.value {
+        SpecValue::Text(text) => vec![text.clone()],
+        SpecValue::List(_) => item.as_texts()?,
+        _ => return item.as_table()?.iter().try_for_each(|(name, value)| variable(spec, name, value)),
+    };
+    for word in words {
+        match word.split_once('=') {
+            Some((name, value)) => variable(spec, name, &SpecItem::text(item.line, value))?,
+            None if ["HOME", "USER"].contains(&&*word) || word.starts_with("KOS_") => {
+                return Err(item.error(format!("env: {word} is set by kosfs and cannot be inherited")));
+            }
+            None => spec.inherited_names.push(word),
+        }
     }
-    item.as_table()?.iter().try_for_each(|(name, value)| variable(spec, name, value))
+    Ok(())
 }
 
 pub(super) fn variable(spec: &mut Spec, name: &str, value: &SpecItem) -> Result<(), SpecError> {

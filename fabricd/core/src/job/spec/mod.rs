@@ -69,6 +69,10 @@ pub use update::{PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update};
 use conflicts::KeyLines;
 use error::{SpecError, spec_error};
 
+/// The line with which `kos submit` makes a command inherit its environment. It is a comment, so that a leader of
+/// release 0.4.0 still accepts the job.
+pub const INHERIT_MARK: &str = "# inherits the environment of its submitter\n";
+
 fn invalid(refused: &SpecError) -> Error {
     Error::new(Kind::Invalid, format!("line {}: {}", refused.line, refused.why))
 }
@@ -121,6 +125,7 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<KeyLines, Spec
     })?;
     let tree = if is_yaml(text) { yaml::parse(text)? } else { toml::parse(text)? };
     let table = tree.as_table()?;
+    spec.inherits_all = text.split_inclusive('\n').any(|line| line == INHERIT_MARK);
     if table.iter().any(|(key, _)| key == "apiVersion") {
         kubernetes::set(spec, table)?;
     } else if table.iter().any(|(key, _)| key == "upstream") {
