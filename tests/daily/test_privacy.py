@@ -38,7 +38,7 @@ def plant_bucket(s: Scenario, word: str) -> None:
     s.cleanup.callback(server.close)
     keys = f"AWS_ACCESS_KEY_ID=OWNER AWS_SECRET_ACCESS_KEY={word}secret"
     s.run(f"umask 022; mkdir bucket; {keys} kos upstream bucket s3://{BUCKET} --endpoint {server.url}")
-    s.cleanup.callback(s.run, "rm -r bucket")
+    s.cleanup.callback(s.run, "kos upstream --remove bucket")
     equal(s.run("cat bucket/*"), f"{word}download")
 
 
