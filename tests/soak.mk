@@ -5,7 +5,6 @@ SOAK_DEPS += prometheus# scrapes the console, with the rules and the board's que
 SOAK_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils# exports a mount, and reads that
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
 SOAK_DEPS += ffmpeg# an example: a video is transcoded in pieces
-SOAK_DEPS += slurmctld slurmd slurm-client munge# the real Slurm, for comparison
 SOAK_DEPS += buildah skopeo# build the container images that jobs run
 SOAK_DEPS += slirp4netns# lets the machines of a test reach the Hugging Face Hub
 
@@ -128,7 +127,7 @@ soak-debian-kernel: test-programs
 		"$$(ls -t $$(find "$(BIN)/build/kos-tests" -name 'socket-*' -type f -executable -size +0) | head -n 1)" --test-threads 1 page_cache:: --skip old_kernel
 
 soak-tools:
-	@$(STEP) slurm $(MACHINES) tests/slurm/compare.py
+	@$(STEP) slurm $(MACHINES) tests/slurm/compare.py --seed 21 --count 200
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
 	@$(STEP) python-video $(MACHINES) tests/python/run.sh --video --torch

@@ -63,9 +63,10 @@ step.licences = tools/deny.py
 step.features = tools/check-features.sh
 step.script-lints = tools/lint-scripts.sh
 step.links = tests/docs/links.py
+step.slurm-guide = tests/slurm/options.py
 step.chaos-oracle = python3 -m unittest discover -s tests/chaos
 step.build-tools = python3 -m unittest discover -s tests/build
-CHECKS := format format-fuzz licences features script-lints links chaos-oracle build-tools
+CHECKS := format format-fuzz licences features script-lints links slurm-guide chaos-oracle build-tools
 
 step.lints = tools/lint.sh
 step.rust-fast = $(TEST) --profile fast
@@ -97,12 +98,13 @@ step.suites = tests/suites/run.sh --skip stress
 step.upstream = $(MACHINES) tests/upstream/run.py
 step.daily = $(MACHINES) tests/daily/run.py
 step.tutorials = $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/guides/{jobs,compute-kernels,slurm,move-from-nfs-and-slurm,services,small-file-datasets}.md
+step.slurm = $(MACHINES) tests/slurm/compare.py --only-generated --count 20
 step.python = $(MACHINES) tests/python/run.sh
 step.demo = $(MACHINES) examples/serve/machines.sh
 step.suites-fuser = env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 step.suites-uring = env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 step.imitated = $(MACHINES) tests/platforms/imitated.sh
-SCRIPT_STEPS := suites imitated upstream daily tutorials python demo suites-fuser suites-uring
+SCRIPT_STEPS := suites imitated upstream daily tutorials slurm python demo suites-fuser suites-uring
 
 FULL_STEPS := $(SERIAL_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
 STEP_TARGETS := $(addprefix test-,$(sort $(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS)))

@@ -77,7 +77,7 @@ impl JobDetails {
             source.open(&path("spec")).and_then(|spec| bytes(&spec, SPEC_BYTES_MAX)).unwrap_or_default();
         let parsed_spec = spec::parse(&spec_bytes).ok().or_else(|| public_spec(source, id));
         let tasks = text("tasks", SPEC_BYTES_MAX);
-        let array = parsed_spec.as_ref().map(|parsed_spec| parsed_spec.array.clone());
+        let array = parsed_spec.as_ref().map(Spec::tasks);
         let array = array.as_ref();
         let is_placed = parsed_spec
             .as_ref()

@@ -1,10 +1,14 @@
 #!/usr/bin/env python3
-"""Runs the commands in cases.txt against Debian's Slurm and against kosfs, and compares stdout and exit codes.
+"""Runs commands against Debian's Slurm and against kosfs, and compares stdout and exit codes.
 
-Needs root and two cores. Both systems run in private network, mount and PID namespaces, so nothing outlives
-this script. An optional argument selects the cases that contain that text.
+The commands are those in cases.txt, and those that generate.py derives from seeds. The script also checks kosfs's table
+of options against Slurm's manual pages.
+
+Needs root and two cores. Slurm is only unpacked, because installing it would start services. Both systems run in
+private network, mount and PID namespaces, so nothing outlives this script.
 """
 
+import argparse
 import os
 import subprocess
 import sys
@@ -13,11 +17,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from generate import generate
+from options import manual_differences
+
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 PROGRAMS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "release"
+SLURM = PROGRAMS.parent / "slurm"
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
-TIMED_OUT = (124, -9)
+TIMED_OUT = {124, -9}
 
 FUNCTIONS = r"""
 await() { until [ -e "$1" ]; do sleep 0.1; done; }
@@ -31,6 +39,14 @@ running() {
     echo 'trap "touch signal-$SLURM_PROCID" USR1; touch up-$SLURM_PROCID
         while :; do [ $(ls up-* | wc -l) != $SLURM_NTASKS ] || touch started; sleep 0.2; done' > task
     id=$(sbatch --parsable "$@" --wrap 'srun sh task; echo $? > new; mv new status'); await started
+}
+outcome() {
+    while [ "$(squeue -h)" ]; do sleep 0.2; done
+    scontrol show job $id | grep -oE '\b(JobState|ExitCode)=\S*' | sort
+    scontrol show job $id | grep -oE '\b(Command|WorkDir)=\S*' | sed "s|$PWD||; s|/[.]/|/|" | sort -u
+    find . -type f ! -name script | sort | while read -r file; do
+        echo "$file"; [[ $file = ./report* ]] && cat "$file" || sort -u "$file"
+    done | sed -E "/^[.]/s/([/-])$id([-_.])/\1ID\2/"
 }
 """
 EMPTY_QUEUE = 'scancel -u root; while [ "$(squeue -h)" ]; do sleep 0.2; done'
@@ -95,7 +111,8 @@ def start_slurm(directory: Path, nodes: int) -> System:
     slurm = System(directory, {"PATH": SYSTEM_PATH, "SLURM_CONF": f"{directory}/slurm.conf"})
     files = " ".join(f"--{kind}-file={directory}/munge.{kind}" for kind in ("key", "log", "pid", "seed"))
     slurm.require(f"mungekey -k {directory}/munge.key && munged -f -S {directory}/munge.socket {files}")
-    slurm.require(f"NODES={nodes}; slurmctld && for n in $(seq $NODES); do slurmd -N n$n; done && {AWAIT_NODES}")
+    daemons = "slurmctld-wlm && for n in $(seq $NODES); do slurmd-wlm -N n$n; done"
+    slurm.require(f"NODES={nodes}; {daemons} && {AWAIT_NODES}")
     return slurm
 
 
@@ -122,9 +139,13 @@ def read_cases() -> dict[str, bool]:
     return cases
 
 
-def compare(directory: Path, nodes: int, selection: str) -> bool:
-    cases = {command: differs for command, differs in read_cases().items() if selection in command}
+def compare(directory: Path, nodes: int, arguments: argparse.Namespace) -> bool:
+    cases = {} if arguments.only_generated else read_cases()
     cases = {command: differs for command, differs in cases.items() if ("-N2" in command) == (nodes == 2)}
+    seeds = {generate(seed, nodes): seed for seed in range(arguments.seed, arguments.seed + arguments.count)}
+    cases |= dict.fromkeys(seeds, False)
+    cases = {command: differs for command, differs in cases.items() if arguments.text in command}
+    subprocess.run(["mount", "-t", "overlay", "-o", f"lowerdir=/usr:{SLURM}/usr", "slurm", "/usr"], check=True)
     # Slurm resolves addresses only if the machine has one besides 127.0.0.1.
     network = "hostname localhost; ip link set lo up; ip addr add 127.0.0.2/8 dev lo"
     System(directory, {"PATH": SYSTEM_PATH}).require(network)
@@ -134,9 +155,11 @@ def compare(directory: Path, nodes: int, selection: str) -> bool:
         for command, is_documented in cases.items():
             slurm, kosfs = pool.map(System.run_case, systems, [command] * 2)
             differs = (slurm.returncode, slurm.stdout) != (kosfs.returncode, kosfs.stdout)
-            if differs != is_documented or slurm.returncode in TIMED_OUT or kosfs.returncode in TIMED_OUT:
+            is_valid = command not in seeds or "JobState" in slurm.stdout
+            if differs != is_documented or not is_valid or {slurm.returncode, kosfs.returncode} & TIMED_OUT:
                 failures += 1
-                print(f"UNEXPECTED: {command}")
+                origin = f" (--seed {seeds[command]} --count 1)" if command in seeds else ""
+                print(f"UNEXPECTED{origin}: {command}")
                 for name, result in (("Slurm", slurm), ("kosfs", kosfs)):
                     print(f"  {name}: status {result.returncode}, {result.stdout!r}, {result.stderr!r}", flush=True)
     System(directory, systems[1].environment).require(f"kos down --state {directory}/kosfs/state")
@@ -153,9 +176,26 @@ def compare_in_namespaces(nodes: int) -> int:
         return subprocess.call([*unshare, sys.executable, *sys.argv], env=environment)
 
 
+def unpack_slurm() -> None:
+    if not (SLURM / "usr/sbin/slurmstepd").is_symlink():
+        architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+        packages = ["slurmctld", "slurmd", "slurm-client", "munge"]
+        subprocess.run([ROOT / "tools/debian-unpack.sh", architecture, SLURM, "all", *packages], check=True)
+        (SLURM / "usr/sbin/slurmstepd").symlink_to("slurmstepd-wlm")
+
+
 def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("text", nargs="?", default="", help="run only the cases that contain this text")
+    parser.add_argument("--seed", type=int, default=1, help="the first seed")
+    parser.add_argument("--count", type=int, default=0, help="the number of seeds, each of which gives two cases")
+    parser.add_argument("--only-generated", action="store_true", help="skip cases.txt")
+    arguments = parser.parse_args()
     if directory := os.environ.get("COMPARE_DIR"):
-        return 0 if compare(Path(directory), int(os.environ["COMPARE_NODES"]), " ".join(sys.argv[1:])) else 1
+        return 0 if compare(Path(directory), int(os.environ["COMPARE_NODES"]), arguments) else 1
+    unpack_slurm()
+    if differences := manual_differences(SLURM / "usr/share/man/man1"):
+        sys.exit(f"slurm_options.txt differs from Slurm's manual pages: {', '.join(differences)}")
     return max(abs(compare_in_namespaces(nodes)) for nodes in (1, 2))
 
 

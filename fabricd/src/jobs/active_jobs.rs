@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kos_core::MetadataRead;
+use kos_core::job::plan::GRACE_SECS_MAX;
 use kos_core::job::requests::{is_entered, move_deadline};
 use kos_core::job::sched::{
     DEFAULT_JOB_TYPE, NodeView, PlacementConstraints, Quotas, Resources, SchedRequest, SchedulerMemory,
@@ -23,6 +24,7 @@ use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits
 use super::agent_protocol::EMPTY_DIRS;
 use super::changes::JobRecordKey;
 use super::hardware::{GPU_SHARING, PER_NODE, normalize_label};
+use super::schedule::Delay;
 use super::workers::{IMAGES, RANKS, SERVICES};
 
 /// The number of job records read from the metadata store per batch.
@@ -122,7 +124,7 @@ impl ActiveJobs {
         let is_candidate = |entry: &&ActiveJob| {
             let Job { state, tasks, .. } = entry.job;
             state == JobState::Ready
-                && tasks.total == 1
+                && (tasks.total == 1 || entry.job.reserved_ids > 0)
                 && tasks.started == 0
                 && split_across_machines(&entry.spec, 2).is_some()
         };
@@ -135,6 +137,38 @@ impl ActiveJobs {
             Some((entry.job.id, spread_node_count(&entry.job, &entry.spec, &self.quotas, &nodes)?))
         };
         open.iter().filter_map(parts).collect()
+    }
+
+    /// Returns why a job's tasks must not start, if the job is held or another job has yet to start.
+    pub(super) fn delay(&self, entry: &ActiveJob) -> Option<Delay> {
+        let has_unstarted_tasks = |id: &JobId| {
+            self.jobs.get(id).is_some_and(|other| other.job.tasks.started < other.job.tasks.total)
+        };
+        let mut awaited = entry.spec.slurm.iter().flat_map(|slurm| &slurm.after_start).map(|&id| JobId(id));
+        entry
+            .spec
+            .is_held
+            .then_some(Delay::Held)
+            .or_else(|| awaited.find(has_unstarted_tasks).map(Delay::StartOf))
+    }
+
+    /// Makes each job that takes whole nodes ask for the cores of the smallest node that suits it. Quotas and forecasts
+    /// use that number.
+    pub(super) fn size_exclusive_jobs(&mut self, nodes: &[NodeView]) {
+        let is_waiting = |entry: &&mut ActiveJob| {
+            entry.request.constraints.takes_all_cores && entry.job.tasks.running == 0
+        };
+        for entry in self.jobs.values_mut().filter(is_waiting) {
+            let (asked, constraints) = (entry.spec.cores().unwrap_or(1), &entry.request.constraints);
+            let suitable = nodes
+                .iter()
+                .filter(|node| constraints.labels.iter().all(|label| node.labels.contains(label)));
+            let smallest = suitable.map(|node| node.capacity.cpus).filter(|&cpus| cpus >= asked).min();
+            let cpus = smallest.unwrap_or(asked);
+            if cpus != entry.request.need.cpus {
+                Arc::make_mut(&mut entry.request).need.cpus = cpus;
+            }
+        }
     }
 
     pub(super) fn is_fetcher(&self, id: JobId) -> bool {
@@ -214,6 +248,10 @@ impl ActiveJob {
             .or_else(|| Some(self.spec.slurm.as_ref()?.signal?.signal))
     }
 
+    pub(super) fn grace_ms(&self) -> u64 {
+        self.spec.grace_secs.min(GRACE_SECS_MAX) * 1000
+    }
+
     pub(super) fn checkpoint_ms(&self) -> Option<u64> {
         self.spec.checkpoint.map(|checkpoint| checkpoint.every_secs.saturating_mul(1000))
     }
@@ -236,7 +274,7 @@ impl ActiveJob {
         if self.spec.gang && later.is_some() {
             return (Vec::new(), later);
         }
-        let capacity = self.spec.array.at_once.saturating_sub(tasks.running) as usize;
+        let capacity = self.spec.tasks().at_once.saturating_sub(tasks.running) as usize;
         let max = if self.spec.gang { capacity } else { capacity.min(max) };
         let due = self.retries.iter().filter(|&(_, &at)| at <= now_ms).map(|(&index, _)| index);
         (due.chain(tasks.started..tasks.total).take(max).collect(), later)
@@ -330,6 +368,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
             host_port: spec.service.as_ref().filter(|_| spec.network).map(|service| service.port),
             spread: spec.ranks.is_some() && !is_colocated,
             scatter: is_service,
+            takes_all_cores: spec.slurm.as_ref().is_some_and(|slurm| slurm.is_exclusive),
         },
     }
 }

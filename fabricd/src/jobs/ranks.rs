@@ -46,7 +46,14 @@ impl Ranks {
     pub(super) fn hosts(&self, job: &Job, spec: &Spec) -> Vec<String> {
         let subdomain = spec.ranks.as_ref().and_then(|ranks| ranks.subdomain.as_deref());
         let name = String::from_utf8_lossy(&job.name);
-        let pod = |rank| subdomain.map(|domain| format!(" {name}-{rank}.{domain} {name}-{rank}"));
+        let namespace =
+            spec.kubernetes.as_ref().and_then(|pod| pod.namespace.as_deref()).unwrap_or("default");
+        let pod = |rank| {
+            subdomain.map(|domain| {
+                let pod = format!("{name}-{rank}");
+                format!(" {pod}.{domain} {pod} {pod}.{domain}.{namespace}.svc.cluster.local")
+            })
+        };
         let line = |(rank, (address, host)): (usize, &(IpAddr, String))| {
             format!("{address} {host}{}", pod(rank).unwrap_or_default())
         };
@@ -63,16 +70,17 @@ impl Ranks {
         dir: &Path,
         mut set: impl FnMut(&str, String),
     ) {
-        let count = self.members.len();
         set("KOS_STEPS", dir.join(format!("steps-{}", self.attempt)).to_string_lossy().into_owned());
         if counts_tasks {
             set("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node().to_string());
         }
         let (most, more) = (slurm.tasks_per_node(), slurm.ntasks() % slurm.nodes());
-        let each = if more == 0 {
-            format!("{most}(x{count})")
-        } else {
-            format!("{most}(x{more}),{}(x{})", most - 1, slurm.nodes() - more)
+        let run = |tasks: u32, nodes: u32| {
+            if nodes == 1 { tasks.to_string() } else { format!("{tasks}(x{nodes})") }
+        };
+        let each = match more {
+            0 => run(most, slurm.nodes()),
+            _ => format!("{},{}", run(most, more), run(most - 1, slurm.nodes() - more)),
         };
         set("SLURM_TASKS_PER_NODE", each);
         self.common(set);

@@ -3,6 +3,7 @@
 //!
 //! - `accounts` looks up the jobs' users.
 //! - `connections` tracks attempts as workers connect and disconnect.
+//! - `elements` drives the arrays whose elements are jobs of their own.
 //! - `moves` moves tasks at a user's request, and `watch` measures GPUs and stops idle and stalled jobs.
 //! - `stops` ends the tasks of a machine that is about to stop.
 //! - `outcomes` records the results of attempts.
@@ -11,6 +12,7 @@
 
 mod accounts;
 mod connections;
+mod elements;
 mod fetchers;
 mod gpus;
 mod moves;
@@ -108,6 +110,7 @@ pub(super) struct RunnerState {
     /// The results that still have to be recorded in the metadata, oldest first.
     outcomes: VecDeque<AttemptOutcome>,
     rank_failures: BTreeMap<JobId, RankFailure>,
+    arrays: elements::Arrays,
     moves: moves::Moves,
     stops: stops::Stops,
     watch: watch::JobWatch,
@@ -127,7 +130,8 @@ impl RunnerState {
         node.changed_jobs.take();
         let active = ActiveJobs::read(&*node.db, &node.schedule().memory)?;
         let mut disconnected = BTreeMap::new();
-        for (&job, entry) in active.jobs.iter().filter(|(_, entry)| entry.job.tasks.running > 0) {
+        let has_attempts = |entry: &ActiveJob| entry.job.tasks.running > 0 && !entry.spec.has_element_jobs();
+        for (&job, entry) in active.jobs.iter().filter(|(_, entry)| has_attempts(entry)) {
             let tasks = job::tasks(&*node.db, job, 0, limits::JOB_TASKS_MAX as usize)?;
             for task in tasks.into_iter().filter(|task| task.state == JobState::Running) {
                 // The attempt's run time counts from its original start, not from this leader's start.
@@ -157,6 +161,7 @@ impl RunnerState {
             replaced: BTreeMap::new(),
             outcomes: over,
             rank_failures: BTreeMap::new(),
+            arrays: elements::Arrays::default(),
             moves: moves::Moves::default(),
             stops: stops::Stops::default(),
             watch: watch::JobWatch::default(),
@@ -225,6 +230,9 @@ impl RunnerState {
         self.node.schedule().policy = SchedulingPolicy { quotas: Arc::clone(&self.active.quotas), ..policy };
         self.update_services()?;
         self.cancel_expired()?;
+        if self.drive_arrays()? {
+            self.refresh_jobs()?;
+        }
         self.watch_jobs()?;
         self.end_tasks_of_stopping_machines()?;
         self.forward_requests();
@@ -390,6 +398,7 @@ fn run((id, task): TaskKey, since_ms: u64, entry: &ActiveJob) -> ActiveAttempt {
         paused: false,
         is_preempted: false,
         terminate_sent_ms: None,
+        grace_ms: entry.grace_ms(),
         spared_until_ms: 0,
         is_killed: false,
     }

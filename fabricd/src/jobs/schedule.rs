@@ -97,6 +97,10 @@ pub(super) enum Delay {
     NoWorker,
     /// The name service has not answered the lookup of the job's user.
     Account,
+    /// `scontrol hold` keeps the job's tasks from starting.
+    Held,
+    /// The job depends on the start of this job.
+    StartOf(JobId),
 }
 
 impl Delay {
@@ -113,6 +117,8 @@ impl Delay {
                 let left = sched::format_estimate(until_ms.saturating_sub(millis(now())));
                 format!("its last attempt failed; the next one begins in {left}")
             }
+            Self::Held => "suspended: it is held; to let it start, run `scontrol release`".to_owned(),
+            Self::StartOf(id) => format!("it begins after job {} has started", id.0),
             Self::Fetch(bytes) => bytes.reason(),
             Self::Account => "its user's account is being looked up in the leader's name service".to_owned(),
             Self::NoWorker => "no node has a job agent that can run a fetcher".to_owned(),

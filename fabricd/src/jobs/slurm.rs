@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use kos_core::job::spec::file_pattern::{PatternValues, fill};
-use kos_core::job::spec::{self, Array, Spec};
+use kos_core::job::spec::{self, Spec};
 use kos_kernels::Attempt;
 use kos_types::{Job, Time};
 
@@ -13,7 +13,7 @@ use crate::jobs::agent_protocol::{AgentInfo, SITE};
 
 /// A bash wrapper that runs a program and copies its stdout and stderr to files. Its arguments are:
 ///
-/// - `$1` and `$2`: the files for stdout and stderr.
+/// - `$1` and `$2`: the files for stdout and stderr. An empty name means no copy, and `/dev/null` no output at all.
 /// - `$3`: a signal to forward to the processes that `srun` started. It may be empty. Other signals are
 ///   forwarded to the program.
 /// - `$4` and `$5`: whether to truncate each file.
@@ -22,22 +22,46 @@ use crate::jobs::agent_protocol::{AgentInfo, SITE};
 /// - The remaining arguments: the program's command line.
 ///
 /// If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
-/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds. The
-/// wrapper runs with `bash -p`, so that the submitter's shell settings affect only the program.
-const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3
-mkdir -p -- "$(dirname -- "$kos_out")" "$(dirname -- "$kos_err")"
-prepare() { [ -p "$1" ] || if [ "$2" = true ]; then : > "$1"; else : >> "$1"; fi; }
-prepare "$kos_out" "$4" && prepare "$kos_err" "$5" || [ "$6" = true ] || exit 1
+/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds.
+///
+/// `kos` makes the copies (`tools/src/slurm/copy_output.rs`). Where the launcher does not provide it, as in the light
+/// sandbox, `tee` does, which cannot wait for space. Both send SIGURG if output is lost, and the task then fails.
+///
+/// SIGTERM ends a shell script at once, while the programs that it has started may still save their state. If the job is
+/// being terminated, the wrapper therefore waits for the script's whole process group. Only then does SIGTERM reach the
+/// child `kos_witness`; a SIGTERM that `--signal` asks for goes to the wrapper alone.
+///
+/// The wrapper runs with `bash -p`, so that the submitter's shell settings affect only the program.
+const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3 kos_signalled= kos_lost= kos_copies=() kos_copier=$KOS_COPIER
+unset KOS_COPIER
+[ -z "$kos_out" ] || [ "$kos_out" != "$kos_err" ] || kos_err='&1'
+prepare() {
+    case $1 in ''|'&1') return; esac
+    mkdir -p -- "$(dirname -- "$1")"
+    [ -p "$1" ] || if [ "$2" = true ]; then : > "$1"; else : >> "$1"; fi
+}
+prepare "$kos_out" "$4" && prepare "$kos_err" "$5" || if [ "$6" = true ]; then kos_out=; else exit 1; fi
 shift 6
-copy() { trap '' HUP INT USR1 USR2 TERM; exec tee -a -- "$1"; }
-exec 3>&1 4>&2 > >(copy "$kos_out" >&3); kos_copies=($!)
-if [ "$kos_out" = "$kos_err" ]; then exec 2>&1; else exec 2> >(copy "$kos_err" >&4); kos_copies+=($!); fi
+trap 'kos_lost=yes' URG
+copy() {
+    trap '' HUP INT USR1 USR2 TERM
+    [ -z "$kos_copier" ] ||
+        exec ${KOS_LOADER:+"$KOS_LOADER" --library-path "${KOS_LOADER%/*}"} "$kos_copier" slurm-command copy-output -- "$1"
+    tee -a -- "$1" || { kill -URG $$; exec cat > /dev/null; }
+}
+exec 3>&1 4>&2
+case $kos_out in '') ;; /dev/null) exec > /dev/null ;; *) exec > >(copy "$kos_out" >&3); kos_copies+=($!) ;; esac
+case $kos_err in
+'') ;; '&1') exec 2>&1 ;; /dev/null) exec 2> /dev/null ;; *) exec 2> >(copy "$kos_err" >&4); kos_copies+=($!) ;;
+esac
 set -m
 "$@" 3>&- 4>&- &
 program=$!
 exec > /dev/null 2>&1 3>&- 4>&-
-for signal in HUP INT USR1 USR2 TERM; do trap "kill -$signal $program" $signal; done
+sleep 2147483647 & kos_witness=$!
+for signal in HUP INT USR1 USR2 TERM; do trap "kos_signalled=yes; kill -$signal $program" $signal; done
 tell() {
+    kos_signalled=yes
     for kos_step in "${KOS_STEPS:-$KOS_MOUNT/jobs/$KOS_JOB_ID/steps-$KOS_ATTEMPT.${KOS_TASK:-0}}"/running/*; do
         [ ! -e "$kos_step" ] || echo "$kos_steps" >> "$kos_step"
     done
@@ -45,7 +69,11 @@ tell() {
 [ -z "$kos_steps" ] || trap tell "$kos_steps"
 while kill -0 "$program"; do wait "$program"; done
 wait "$program"; status=$?
+kill -KILL "$kos_witness"; wait "$kos_witness"
+if [ "$?$kos_signalled" = 143yes ]; then while kill -0 -- "-$program"; do sleep 0.05; done; fi
 for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
+while [ "$kos_copier" ] && kill -WINCH "${kos_copies[@]}"; do sleep 0.05; done
+[ "$status$kos_lost" != 0yes ] || status=74
 exit "$status""#;
 
 /// The name reported as both the Slurm cluster and its only partition.
@@ -79,7 +107,7 @@ impl SlurmAttempt<'_> {
         let mut all = |names: &[&str], value: &dyn ToString| {
             names.iter().for_each(|name| set(name, value.to_string()));
         };
-        let (ntasks, cpus) = (options.ntasks(), options.tasks_per_node() * options.cpus_per_task);
+        let (ntasks, cpus) = (options.ntasks(), spec.cores().unwrap_or(1));
         all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.task_job_id(attempt.task).0);
         all(&["SLURM_JOB_NAME"], &String::from_utf8_lossy(&job.name));
         if self.counts_tasks() {
@@ -110,10 +138,15 @@ impl SlurmAttempt<'_> {
         if let Some(secs) = spec.time_secs {
             all(&["SLURM_JOB_END_TIME"], &(self.now.secs.saturating_add_unsigned(secs)));
         }
-        match (options.mem_per_cpu, spec.mem_bytes) {
-            (Some(bytes), _) => all(&["SLURM_MEM_PER_CPU"], &(bytes >> 20)),
-            (None, Some(bytes)) => all(&["SLURM_MEM_PER_NODE"], &(bytes >> 20)),
-            (None, None) => {}
+        match (options.mem_per_cpu, options.mem_per_gpu, spec.mem_bytes) {
+            (Some(bytes), ..) => all(&["SLURM_MEM_PER_CPU"], &(bytes >> 20)),
+            (_, Some(bytes), _) => all(&["SLURM_MEM_PER_GPU"], &(bytes >> 20)),
+            (.., Some(bytes)) => all(&["SLURM_MEM_PER_NODE"], &(bytes >> 20)),
+            (None, None, None) => {}
+        }
+        options.variables.iter().for_each(|(name, value)| all(&[name], value));
+        if let Some(host) = spec.submission.as_ref().and_then(|submission| submission.host.as_ref()) {
+            all(&["SLURM_SUBMIT_HOST"], host);
         }
         if spec.gpus > 0 {
             all(&["SLURM_GPUS_ON_NODE"], &spec.gpus);
@@ -128,9 +161,9 @@ impl SlurmAttempt<'_> {
         let from =
             if cwd.is_empty() { self.start_dir.to_string_lossy() } else { String::from_utf8_lossy(cwd) };
         all(&["SLURM_SUBMIT_DIR"], &from);
-        let array = &spec.array;
-        if *array != Array::ONE && spec.ranks.is_none() {
-            all(&["SLURM_ARRAY_JOB_ID"], &job.id.0);
+        if let Some(spec::Element { array_id, array, index }) = element(spec, *attempt) {
+            all(&["SLURM_ARRAY_JOB_ID"], &array_id);
+            all(&["SLURM_ARRAY_TASK_ID"], &array.number(index));
             all(&["SLURM_ARRAY_TASK_COUNT"], &array.count);
             all(&["SLURM_ARRAY_TASK_MIN"], &array.number(0));
             all(&["SLURM_ARRAY_TASK_MAX"], &array.last(array.batches() - 1));
@@ -144,6 +177,13 @@ impl SlurmAttempt<'_> {
     }
 }
 
+/// Returns the place of an attempt's task in its array, whether that element is a task or a whole job.
+fn element(spec: &Spec, attempt: Attempt) -> Option<spec::Element> {
+    let of_task =
+        spec.array.clone().map(|array| spec::Element { array_id: attempt.job, array, index: attempt.task });
+    of_task.or_else(|| spec.slurm.as_ref()?.element.clone())
+}
+
 /// Returns a wrapper command to put in front of the program's command line. The wrapper copies the program's
 /// output to the job's output and error files. Relative file paths are resolved in `work/`. The result is
 /// empty if no wrapper is needed.
@@ -155,37 +195,41 @@ pub(super) fn output_wrapper(
 ) -> Vec<String> {
     let signal = spec.slurm.as_ref().and_then(|slurm| slurm.signal).filter(|signal| !signal.to_script);
     let steps = signal.map(|signal| signal.signal.to_string()).unwrap_or_default();
-    let (output, error) = match (&spec.output, &spec.error) {
-        (None, None) if steps.is_empty() => return Vec::new(),
-        // The job has neither an output file nor an error file, so use `/dev/null` for both. Spell the two
-        // paths differently, because the wrapper merges stderr into stdout when they are equal.
-        (None, None) => (&"/dev/null".to_owned(), &"/dev/./null".to_owned()),
-        (Some(output), None) => (output, output),
-        (None, Some(error)) => (&"/dev/null".to_owned(), error),
-        (Some(output), Some(error)) => (output, error),
-    };
+    let (output, error) = (spec.output.as_deref(), spec.error.as_deref().or(spec.output.as_deref()));
+    // A script from `sbatch` also needs the wrapper for its grace period, but an image may have no bash.
+    if error.is_none() && steps.is_empty() && (spec.submission.is_none() || spec.image.is_some()) {
+        return Vec::new();
+    }
+    let (output, error) = (output.unwrap_or_default(), error.unwrap_or_default());
+    let (element, has_steps) =
+        (element(spec, attempt), spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps));
+    let of_rank = (spec.ranks.is_some() && !has_steps || spec.service.is_some()).then_some(attempt.task);
     let of = PatternValues {
-        job: attempt.job,
+        job: element.as_ref().map_or(attempt.job, |element| element.array_id),
         id: job.task_job_id(attempt.task).0,
-        task: (spec.array != Array::ONE).then(|| spec.array.number(attempt.task)),
+        task: element.as_ref().map(|element| element.array.number(element.index)).or(of_rank),
         name: &String::from_utf8_lossy(&job.name),
         user,
         node,
     };
     // `fill` cannot fail, because the patterns were validated when the job was submitted.
     let file = |pattern| dir.join("work").join(fill(pattern, &of).unwrap_or_default());
-    let files = [output, error].map(|pattern| file(pattern).to_string_lossy().into_owned());
+    let files = [output, error].map(|pattern| {
+        if pattern.is_empty() { String::new() } else { file(pattern).to_string_lossy().into_owned() }
+    });
     // Truncate the output files as Slurm does, unless that could erase the output of an earlier attempt or of
     // another task of this job.
     let is_fresh = attempt.number == 1 && spec.slurm.as_ref().is_some_and(|slurm| !slurm.appends);
-    let is_alone = spec.array.batches() == 1 || spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
+    let is_alone = element
+        .map_or_else(|| has_steps || spec.tasks().batches() == 1, |element| element.array.batches() == 1);
     // Check whether several tasks would write to the same file. To do so, expand the file name pattern for an
     // imaginary second task, and compare the two names.
     //
     // - Add ten to the task number. `%b` expands to the number's last digit, so tasks that are ten apart
     //   collide.
     // - In an array job, also change the job ID, because each array task has its own ID.
-    let (id, task) = (of.id + u64::from(job.reserved_ids), of.task.map(|task| task.wrapping_add(10)));
+    let (id, task) =
+        (of.id + u64::from(job.reserved_ids > 0 || has_steps), of.task.map(|task| task.wrapping_add(10)));
     let other = PatternValues { id, task, ..of };
     let truncates =
         [output, error].map(|pattern| is_fresh && (is_alone || fill(pattern, &of) != fill(pattern, &other)));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use kos_core::job::Variables;
 use kos_core::job::isolation::Isolation;
-use kos_core::job::spec::{self, Array, Spec, expand};
+use kos_core::job::spec::{self, Spec, expand};
 use kos_kernels::{Attempt, FETCHER, FETCHER_TARGET, Image, KERNEL, ServiceEndpoint, SignedCode, Task};
 use kos_rpc::limits::MESSAGE_BYTES_MAX;
 use kos_types::{Error, Job, Kind, Result, Sandbox, Time};
@@ -64,11 +64,14 @@ pub(super) fn build_task(
     (user, submitter_env): (JobUser, Variables),
     ranks: Option<&Ranks>,
 ) -> Result<Task> {
+    if spec.slurm.as_ref().is_some_and(|slurm| slurm.is_exclusive) {
+        spec.cpus = spec.cpus.max(u32::try_from(worker.machine.cores.len()).ok());
+    }
     let mount = &worker.mount;
     let dir = mount.join("jobs").join(job.id.0.to_string());
     let (is_restricted, work, sandbox) =
         (spec.is_restricted(), dir.join("work"), isolation.sandbox_of(&spec)?);
-    let site = task_context::site(job, &spec, &user, isolation, mount);
+    let site = task_context::site((job, attempt.task), &spec, &user, isolation, mount);
     let (user_home, is_made) = home(&user, &spec, mount).unwrap_or_else(|| (work.clone(), false));
     let start_dir = task_context::start_dir(job, &spec, mount, &work);
     let slurm = spec.slurm.as_ref();
@@ -76,6 +79,7 @@ pub(super) fn build_task(
         slurm.map(|options| SlurmAttempt { options, job, attempt, user: &user.name, worker, start_dir, now });
     let mut submitter_env = with_home(submitter_env, &user, &user_home);
     submitter_env.extend([("KOS_SRUN".to_owned(), "native".to_owned())]);
+    submitter_env.extend(site.hostname.clone().map(|name| ("HOSTNAME".to_owned(), name)));
     let hosts = ranks.map(|ranks| ranks.hosts(job, &spec)).unwrap_or_default();
     submitter_env.extend(spec.kubernetes.iter().flat_map(|_| pod_variables(job, attempt, worker, &hosts)));
     let system = system_variables(&spec, (job, attempt, slurm), (&dir, mount), &submitter_env, ranks);
@@ -307,14 +311,15 @@ fn system_variables(
     if let Some(fuel) = spec.fuel {
         set("KOS_FUEL", fuel.to_string());
     }
-    if spec.array != Array::ONE || spec.kubernetes.is_some() || spec.service.is_some() {
-        let number = spec.array.number(attempt.task).to_string();
-        if spec.array.batch == 1 {
+    if spec.array.is_some() || spec.ranks.is_some() || spec.kubernetes.is_some() || spec.service.is_some() {
+        let tasks = spec.tasks();
+        let number = tasks.number(attempt.task).to_string();
+        if tasks.batch == 1 {
             set("KOS_TASKS", job.tasks.total.to_string());
         } else {
-            set("KOS_TASKS", spec.array.count.to_string());
-            set("KOS_TASK_LAST", spec.array.last(attempt.task).to_string());
-            set("KOS_TASK_STEP", spec.array.step.to_string());
+            set("KOS_TASKS", tasks.count.to_string());
+            set("KOS_TASK_LAST", tasks.last(attempt.task).to_string());
+            set("KOS_TASK_STEP", tasks.step.to_string());
         }
         // Set the task's number under kosfs's own variable name, and under the names that Kubernetes and
         // Slurm use. Scripts and images written for those systems expect them.

@@ -27,7 +27,21 @@ pub(super) fn requested_dir(spec: &Spec) -> &str {
     slurm.or_else(|| spec.kubernetes.as_ref()?.working_dir.as_deref()).unwrap_or("")
 }
 
-pub(super) fn site(job: &Job, spec: &Spec, user: &JobUser, isolation: &Isolation, mount: &Path) -> Site {
+/// Returns the host name of a Kubernetes pod, such as `train-3`. Programs take their index from it.
+fn pod_name(job_name: &[u8], task: u32) -> String {
+    const LABEL_BYTES_MAX: usize = 63;
+    let (suffix, plain) =
+        (format!("-{task}"), |&byte: &u8| if byte.is_ascii_alphanumeric() { char::from(byte) } else { '-' });
+    job_name.iter().take(LABEL_BYTES_MAX - suffix.len()).map(plain).chain(suffix.chars()).collect()
+}
+
+pub(super) fn site(
+    (job, task): (&Job, u32),
+    spec: &Spec,
+    user: &JobUser,
+    isolation: &Isolation,
+    mount: &Path,
+) -> Site {
     let chdir = Path::new(requested_dir(spec));
     let start = submit_dir(job, spec).filter(|dir| !dir.starts_with(mount)).map(|dir| {
         // A stored script may be submitted again from another directory.
@@ -46,7 +60,7 @@ pub(super) fn site(job: &Job, spec: &Spec, user: &JobUser, isolation: &Isolation
         writable: isolation.writable.iter().filter(|_| !spec.is_restricted()).map(PathBuf::from).collect(),
         tmp: isolation.tmp_dir.as_ref().map(|dir| DiskTmp { dir: dir.into(), bytes_min }),
         limits: spec.submission.iter().flat_map(|recorded| recorded.limits.clone()).collect(),
-        hostname: None,
+        hostname: spec.kubernetes.as_ref().map(|_| pod_name(&job.name, task)),
         aliases: Vec::new(),
     }
 }

@@ -20,6 +20,11 @@ fn is_needed(task: &Task) -> bool {
     task.env.iter().any(|(name, _)| name == "SLURM_CLUSTER_NAME")
 }
 
+/// Whether the task starts with the leader's output wrapper, a bash script whose `$0` is `printer`.
+fn has_output_wrapper(task: &Task) -> bool {
+    task.argv.get(3).is_some_and(|name| name == "printer")
+}
+
 /// The files needed to run `kos`: the executable, the dynamic loader and the shared libraries. Each entry
 /// holds the file's name in [`DIR`] and its path on the host.
 #[derive(Debug)]
@@ -73,12 +78,17 @@ impl SlurmCommands {
     }
 
     /// Returns the environment variables that tell the Slurm wrapper scripts, in the kosfs mount's `bin`
-    /// directory, how to run `kos`. Call this inside the sandbox.
+    /// directory, and the output wrapper how to run `kos`. Call this inside the sandbox.
     pub(crate) fn variables(&self, task: &Task) -> Vec<(&'static str, PathBuf)> {
-        if !is_needed(task) {
+        let (is_slurm, has_wrapper) = (is_needed(task), has_output_wrapper(task));
+        if !is_slurm && !has_wrapper {
             return Vec::new();
         }
-        let all = [("KOS_PROGRAM", self.program()), ("KOS_LOADER", Self::mounted(LOADER))];
+        let all = [
+            ("KOS_PROGRAM", self.program().filter(|_| is_slurm)),
+            ("KOS_COPIER", Self::mounted(PROGRAM).filter(|_| has_wrapper)),
+            ("KOS_LOADER", Self::mounted(LOADER)),
+        ];
         all.into_iter().filter_map(|(name, path)| Some((name, path?))).collect()
     }
 }

@@ -114,7 +114,8 @@ fn kill_ends_the_whole_job() {
     let jobs = JobsDir::of(&daemon);
     let sleep = unique_sleep_arg(1);
     // Start one child in the job's process group and one in its own group. All processes ignore SIGTERM.
-    let body = format!("trap '' TERM\nsleep {sleep} & set -m; sleep {sleep} & touch begun; wait");
+    let body =
+        format!("#KOS --grace=2s\ntrap '' TERM\nsleep {sleep} & set -m; sleep {sleep} & touch begun; wait");
     submit_script(&jobs, "deaf", &body);
     submit_script(
         &jobs,

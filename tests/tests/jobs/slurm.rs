@@ -7,6 +7,7 @@ use std::process::{Command, Output};
 use kos_tests::{Daemon, binary, wait_for};
 use tempfile::TempDir;
 
+use crate::steps::login;
 use crate::{JobsDir, sh, sh_as, status_value};
 
 /// Runs `kos` against the test's mount, in `dir` and with the extra environment variables `env`.
@@ -324,5 +325,139 @@ fn only_the_default_output_file_may_be_unwritable() {
     assert_eq!(run(&jobs, "named", "#SBATCH -o /proc/log\necho ran"), "1\n");
     assert_eq!(run(&jobs, "default", "#SBATCH -o /proc/slurm-%j.out\necho ran"), "0\n");
     assert!(jobs.read("default", "stdout").contains("ran\n"));
+    daemon.stop();
+}
+
+#[test]
+fn script_that_submits_itself_gets_only_its_new_options_and_arguments() {
+    let mut daemon = Daemon::start();
+    let script = r#"cat > chain.sh <<'JOB'
+#!/bin/bash
+#SBATCH -J chain
+echo "$SLURM_JOB_NAME $*" >> rounds
+[ $1 = 0 ] || sbatch -Q "$0" $(($1 - 1))
+JOB
+sbatch -QW -J first chain.sh 2 '{"a": 1}'; kos wait 2; kos wait 3; cat rounds"#;
+    assert_eq!(login(&daemon, script), "first 2 {\"a\": 1}\nchain 1\nchain 0\n");
+    daemon.stop();
+}
+
+#[test]
+fn copied_script_has_the_meaning_that_sbatch_gives_it() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let lines = "#SBATCH -C absent -a 0-0%1\n#SBATCH --constraint=\necho $SLURM_ARRAY_TASK_ID";
+    assert_eq!((run(&jobs, "one", lines), jobs.read("one", "stdout")), ("0\n".into(), "0\n".into()));
+    daemon.stop();
+}
+
+#[test]
+fn script_finds_its_paths_with_scontrol() {
+    let mut daemon = Daemon::start();
+    let script = r#"mkdir run; cd run
+printf '#!/bin/sh\nscontrol show job $SLURM_JOB_ID | grep -E "Command|WorkDir|Std|ArrayTask"\n' > find.sh
+sbatch -QW -a 7 -o %A_%a.log ./find.sh; sed "s|$PWD|.|" 1_7.log | xargs"#;
+    let expected = "ArrayTaskId=7 Command=./find.sh WorkDir=. StdErr=./1_7.log StdOut=./1_7.log\n";
+    assert_eq!(login(&daemon, script), expected);
+    daemon.stop();
+}
+
+#[test]
+fn elements_of_an_array_span_machines_and_fail_alone() {
+    let mut daemon = Daemon::with_agents(2);
+    let script = r#"cat > train.sh <<'JOB'
+#!/bin/bash
+#SBATCH --nodes=2 --array=3-5%1
+echo $SLURM_ARRAY_JOB_ID $SLURM_JOB_ID $WORD $(srun printenv SLURM_ARRAY_TASK_ID)
+[ $SLURM_ARRAY_TASK_ID != 4 ]
+JOB
+WORD=w sbatch -Q train.sh; sbatch -QW -d afternotok:1 -o after --wrap 'cat slurm-1_*.out'; cat after
+sacct -nP -o JobID,State,NNodes | sort
+sbatch -Q -N2 -a 1-20 --wrap 'touch up-$SLURM_ARRAY_TASK_ID; sleep 600'
+until [ -e up-1 ]; do sleep 0.1; done; scancel 6_1
+until [ -e up-2 ]; do sleep 0.1; done; squeue -h -t R -o %i; squeue -h | wc -l
+kos cancel 6; kos wait 6; squeue -h"#;
+    let rounds = "1 2 w 3 3\n1 3 w 4 4\n1 4 w 5 5\n";
+    let states = "1_3|COMPLETED|2\n1_4|FAILED|2\n1_5|COMPLETED|2\n5|COMPLETED|1\n";
+    assert_eq!(login(&daemon, script), format!("{rounds}{states}6_2\n19\n"));
+    daemon.stop();
+}
+
+#[test]
+fn array_whose_elements_fit_on_no_machine_is_split() {
+    let mut daemon = Daemon::with_agents(2);
+    let script = "cores=$(sinfo -h -N -o %c | sort -n | tail -n1)
+sbatch -QW -a 1-2 -n $((cores + 1)) -o %a --wrap 'echo $SLURM_NNODES'; cat 1 2; sacct -nP -o JobID,State";
+    assert_eq!(login(&daemon, script), "2\n2\n1_1|COMPLETED\n1_2|COMPLETED\n");
+    daemon.stop();
+}
+
+#[test]
+fn hold_stops_only_waiting_tasks() {
+    let mut daemon = Daemon::start();
+    let script = r#"sbatch -Q -a 1-2%1 --wrap 'touch up-$SLURM_ARRAY_TASK_ID; until [ -e go ]; do sleep 0.1; done'
+until [ -e up-1 ]; do sleep 0.1; done; scontrol hold 1; touch go
+until grep -q held ../jobs/1/why; do sleep 0.1; done; squeue -h -o '%i %r'; ls up-*
+sbatch -Q -d after:1 -J second --wrap true
+until grep -q 'after job 1 has started' ../jobs/4/why; do sleep 0.1; done
+scontrol release 1; kos wait 1 4"#;
+    assert_eq!(login(&daemon, script), "1_2 JobHeldUser\nup-1\n");
+    daemon.stop();
+}
+
+#[test]
+fn exclusive_begin_and_deadline_are_honoured() {
+    let mut daemon = Daemon::start();
+    let script = r#"sbatch -Q --exclusive --wrap 'echo $SLURM_CPUS_ON_NODE > new; mv new cores; sleep 600'
+until [ -e cores ]; do sleep 0.1; done; [ $(cat cores) = $(sinfo -h -o %c) ] && echo all
+sbatch -QW --time=1 --deadline=now+64 --wrap true; sacct -nP -j 2 -o State,Start; scancel 1
+TZ=WEST+8 sbatch -Q --begin=2099-01-01T20:00 --wrap true
+until grep 2099 ../jobs/3/why; do sleep 0.1; done"#;
+    let expected = "all\nDEADLINE|Unknown\nit begins after 2099-01-02T04:00:00Z, as requested\n";
+    assert_eq!(login(&daemon, script), expected);
+    daemon.stop();
+}
+
+#[test]
+fn programs_of_a_cancelled_script_get_time_to_save() {
+    let mut daemon = Daemon::start();
+    let script = r#"echo 'trap "sleep 7; echo saved > checkpoint; exit" TERM; touch up; while :; do sleep 0.1; done' > train
+sbatch -Q --wrap 'srun sh train; echo never'
+until [ -e up ]; do sleep 0.1; done; scancel 1; kos wait 1; cat checkpoint"#;
+    assert_eq!(login(&daemon, script), "saved\n");
+    daemon.stop();
+}
+
+#[test]
+fn srun_refuses_to_start_unconnected_copies_of_an_mpi_program() {
+    let mut daemon = Daemon::start();
+    let script = r#"echo 'int MPI_Init(void) { return 0; }' | cc -shared -fPIC -xc - -o libmpi.so
+echo 'int MPI_Init(void); int main(void) { return MPI_Init(); }' | cc -xc - -L. -lmpi -Wl,-rpath,$PWD -o solver
+srun -O -n2 ./solver 2>&1 | grep -o 'use mpirun'
+srun ./solver && srun -O -n2 --mpi=none ./solver && srun -O -n2 sh -c 'echo ${PMI_PORT:+guarded}'"#;
+    assert_eq!(login(&daemon, script), "use mpirun\nguarded\nguarded\n");
+    daemon.stop();
+}
+
+#[test]
+fn job_fails_if_its_output_is_lost_and_stores_none_that_it_discards() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    // The reader of the pipe leaves after one line, so that later writes fail.
+    for sandbox in ["full", "light"] {
+        let pipe = daemon.mem().join(sandbox).display().to_string();
+        let mut reader = Command::new("sh")
+            .args(["-c", "mkfifo $0; head -n1 $0; touch $0.closed", &pipe])
+            .spawn()
+            .expect("sh");
+        wait_for("the pipe", || Path::new(&pipe).exists());
+        let body = format!(
+            "echo first; until [ -e {pipe}.closed ]; do sleep 0.1; done; seq 99999 && touch {pipe}.survived"
+        );
+        assert_eq!(run(&jobs, sandbox, &format!("#KOS --sandbox={sandbox} --output={pipe}\n{body}")), "74\n");
+        assert!(reader.wait().expect("sh").success() && Path::new(&format!("{pipe}.survived")).exists());
+    }
+    assert_eq!(run(&jobs, "quiet", "#SBATCH -o /dev/null\necho out; echo err >&2"), "0\n");
+    assert_eq!(["stdout", "stderr"].map(|file| jobs.read("quiet", file)), ["", ""]);
     daemon.stop();
 }

@@ -12,7 +12,7 @@ use crate::{JobsDir, sh};
 /// Formats a job's requested cores, memory, time and tasks like the columns of `expected.tsv`.
 fn requested_resources(spec: &Spec) -> [String; 4] {
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-    let array = &spec.array;
+    let array = spec.tasks();
     let tasks: Vec<_> = (0..array.count).map(|index| array.number(index).to_string()).collect();
     let at_once = if tasks.len() == 1 && array.first == 0 || array.at_once == u32::MAX {
         String::new()
@@ -56,7 +56,7 @@ fn sample_specs_match_expected_results() {
         assert_eq!(jobs.status(name, "state"), format!("\"{state}\""), "{name}: {stderr}");
         let mut lines: Vec<_> = stdout.lines().collect();
         // The tasks of an array job print in any order.
-        if spec.array.count > 1 {
+        if spec.tasks().count > 1 {
             lines.sort_unstable();
         }
         assert!(
@@ -68,7 +68,7 @@ fn sample_specs_match_expected_results() {
     let file = format!("work/wordcount-{id}.out");
     assert_eq!(jobs.read("01-slurm-ordinary", &file), jobs.read("01-slurm-ordinary", "stdout"));
     let why = jobs.read("01-slurm-ordinary", "why");
-    assert_eq!(why, "it is done\nignored Slurm options: partition, mail-type, mail-user\n");
+    assert_eq!(why, "it is done\nignored Slurm options: mail-type, mail-user\n");
     daemon.stop();
 }
 
@@ -93,5 +93,17 @@ fn bom_crlf_and_utf16_files_are_accepted() {
         let kept = fs::read_to_string(daemon.mount().join("sched/quotas")).expect("reads");
         assert_eq!(kept, "[users.0]\nrunning = 9\n");
     }
+    daemon.stop();
+}
+
+#[test]
+fn each_pod_has_its_own_host_name() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let manifest = "apiVersion: batch/v1\nkind: Job\nmetadata: {name: shard}\nspec:\n  completions: 2\n  \
+        completionMode: Indexed\n  template: {spec: {containers: [{command: [sh, -c, 'echo `uname -n` $HOSTNAME']}]}}\n";
+    fs::write(jobs.dir.join("pods"), manifest).expect("submitted");
+    assert_eq!(jobs.wait("pods"), "0\n", "{}", jobs.read("pods", "stderr"));
+    assert_eq!(jobs.read("pods", "stdout"), "shard-0 shard-0\nshard-1 shard-1\n");
     daemon.stop();
 }

@@ -159,3 +159,11 @@ sacct -nPX -j $id -o Submit | tr 0-9 N";
     assert_eq!(login(&daemon, script), "255:0\nNNNN-NN-NNTNN:NN:NN\n");
     daemon.stop();
 }
+
+#[test]
+fn job_name_does_not_show_a_mistaken_assignment() {
+    let mut daemon = Daemon::start();
+    let script = "srun TOKEN=secret true; salloc TOKEN=secret true; sacct -nP -o JobName";
+    assert_eq!(login(&daemon, script), "TOKEN\nTOKEN\n");
+    daemon.stop();
+}

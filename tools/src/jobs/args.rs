@@ -47,7 +47,7 @@ pub(crate) enum Command {
     Wait(Jobs),
     /// Cancel jobs
     ///
-    /// Running tasks receive SIGTERM, and SIGKILL five seconds later. To cancel one task of an array job, give the job
+    /// Running tasks receive SIGTERM, and SIGKILL 30 seconds later unless the job sets `grace`. To cancel one task of an array job, give the job
     /// ID and the task index, such as 12_4 for task 4 of job 12.
     Cancel(JobSelection),
     /// Pause jobs

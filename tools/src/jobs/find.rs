@@ -83,8 +83,11 @@ fn by_task_id(tree: &JobsDir, id: u64) -> Option<JobRef> {
 fn by_array_notation(tree: &JobsDir, word: &str) -> Option<JobRef> {
     let (id, number) = word.split_once('_')?;
     let job = Some(tree.job(id.parse().ok()?)).filter(|job| job.dir.is_dir())?;
-    let task = job.public_spec().ok()?.array.index(number.parse().ok()?)?;
-    Some(JobRef { job, task: Some(task) })
+    let spec = job.public_spec().ok()?;
+    let task = spec.tasks().index(number.parse().ok()?)?;
+    let element = Some(tree.job(job.id + 1 + u64::from(task)))
+        .filter(|own| spec.has_element_jobs() && own.dir.is_dir());
+    Some(element.map_or(JobRef { job, task: Some(task) }, whole_job))
 }
 
 /// For each job that was selected by name, warns about the user's other unfinished jobs with the same name.

@@ -22,7 +22,7 @@ fn select(tree: &JobsDir, word: &str, args: &Logs) -> Outcome<JobRef> {
         Some(number) => {
             let missing =
                 || Failure::new(format!("job {} has no task {number}; check its `array` or `ranks`", job.id));
-            Some(job.spec()?.array.index(number).ok_or_else(missing)?)
+            Some(job.spec()?.tasks().index(number).ok_or_else(missing)?)
         }
         None => task,
     };
@@ -72,6 +72,7 @@ pub(super) fn run(args: &Logs) -> Outcome {
 /// Returns the output file of the task with index `task`. Fails if the job's tasks share one file.
 pub(super) fn task_output_path(job: &JobHandle, task: u32, errors: bool) -> Outcome<PathBuf> {
     let spec = job.spec()?;
+    let number = spec.tasks().number(task);
     let file = if errors { spec.error.or(spec.output) } else { spec.output };
     let status = job.status()?;
     let [name, node, uid] = ["name", "node", "uid"].map(|key| status.display(key));
@@ -82,7 +83,6 @@ pub(super) fn task_output_path(job: &JobHandle, task: u32, errors: bool) -> Outc
         let of = PatternValues { job: job.id, id, task: Some(number), name: &name, user: &user, node: &node };
         fill(file.as_deref()?, &of)
     };
-    let number = spec.array.number(task);
     match of(task.into(), number) {
         Some(file) if of(u64::from(task) + 1, number + 1).as_ref() != Some(&file) => {
             Ok(job.dir.join("work").join(file))

@@ -70,7 +70,7 @@ fn sources(job: &JobHandle, task: Option<u32>, args: &Logs) -> Outcome<Vec<Sourc
         None if args.label && count > 1 => (0..count as u32).map(Some).collect(),
         task => vec![task],
     };
-    let array = job.spec()?.array;
+    let array = job.spec()?.tasks();
     let streams: &[bool] = if args.merge { &[false, true] } else { &[args.err] };
     let mut sources: Vec<Source> = Vec::new();
     for task in tasks {

@@ -41,9 +41,9 @@ use tree::{JobHandle, JobsDir};
 
 /// How long `kos cancel --all` keeps cancelling jobs that arrive while it runs.
 const CANCEL_ALL_TIMEOUT: Duration = Duration::from_mins(10);
-/// How long `kos cancel --all` waits for cancelled jobs to stop. A job gets SIGKILL after five seconds, unless its
-/// machine is unreachable.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long `kos cancel --all` waits for cancelled jobs to stop. A job gets SIGKILL sooner, unless it sets `grace` or
+/// its machine is unreachable.
+const STOP_TIMEOUT: Duration = Duration::from_secs(kos_core::job::plan::GRACE_SECS + 15);
 const STOP_POLL: Duration = Duration::from_millis(100);
 
 /// The command that cancels a job when it is written to the job's `ctl` file. Append a task's index to cancel

@@ -37,6 +37,11 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
                        command line. Repeat the option for several variables",
             },
             JobOption {
+                key: "grace",
+                value: "TIME",
+                help: "Time between SIGTERM and SIGKILL when a task is stopped [default: 30s]",
+            },
+            JobOption {
                 key: "idle",
                 value: "TIME",
                 help: "End the job when its GPUs have been unused for this long",

@@ -7,10 +7,10 @@ use crate::cli::{Failure, Outcome};
 use crate::jobs::find::find_task;
 use crate::jobs::ps;
 use crate::jobs::tree::JobsDir;
-use kos_core::job::spec::{Array, Spec};
+use kos_core::job::spec::Spec;
 use kos_view::status::StatusFields;
 use std::cell::OnceCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 /// A job's status, and its specification, which is loaded on first use.
@@ -56,6 +56,8 @@ pub(super) struct SlurmEntry {
     pub(super) number: u64,
     /// The task's array index, or `None` for a plain job.
     pub(super) task: Option<u32>,
+    /// If the job is an element of an array, the array's ID and the element's number.
+    pub(super) element: Option<(u64, u32)>,
     pub(super) state: SlurmState,
     pub(super) exit: Option<u64>,
     /// The node on which the job or task runs or ran.
@@ -66,9 +68,14 @@ pub(super) struct SlurmEntry {
 impl SlurmEntry {
     /// Returns the Slurm job ID: `12` for a job, `12_3` for an array task, or `12.0` for a step.
     pub(super) fn id(&self) -> String {
-        let id = self.job.status.count("id");
         let step = self.step.as_ref().map(|step| format!(".{}", step.id)).unwrap_or_default();
-        self.task.map_or_else(|| id.to_string(), |task| format!("{id}_{task}")) + &step
+        self.in_array().map_or_else(|| self.number.to_string(), |(array, task)| format!("{array}_{task}"))
+            + &step
+    }
+
+    /// Returns the ID of the entry's array and its number there.
+    pub(super) fn in_array(&self) -> Option<(u64, u32)> {
+        self.element.or_else(|| Some((self.job.status.count("id"), self.task?)))
     }
 }
 
@@ -136,13 +143,17 @@ impl EntryCache {
         let position = match index {
             None if number == job => return Some(all),
             None => (number - job - 1) as usize,
+            Some(index) if number == job && all.first()?.in_array().is_some() => {
+                let wanted = Some((job, index.parse().ok()?));
+                all.binary_search_by_key(&wanted, SlurmEntry::in_array).ok()?
+            }
             Some(index) if number == job => {
-                all.first()?.job.spec(tree).array.index(index.parse().ok()?)? as usize
+                all.first()?.job.spec(tree).tasks().index(index.parse().ok()?)? as usize
             }
             Some(_) => return None,
         };
         // The tasks of a job that is not a Slurm array have no entries of their own.
-        Some(all.get(position..=position).filter(|found| found[0].task.is_some()).unwrap_or_default())
+        Some(all.get(position..=position).filter(|found| found[0].in_array().is_some()).unwrap_or_default())
     }
 }
 
@@ -153,6 +164,9 @@ pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec
         let jobs =
             readable(tree, filter.includes_finished)?.into_iter().filter(|job| filter.matches_job(job));
         jobs.for_each(|job| entries.extend(job_entries(tree, job)));
+        // An element is listed both as a job and by its array.
+        let mut elements = HashSet::new();
+        entries.retain(|entry| entry.element.is_none() || elements.insert(entry.number));
     }
     let mut cache = EntryCache::default();
     for &id in &filter.jobs {
@@ -197,7 +211,11 @@ fn job_entries(tree: &JobsDir, status: StatusFields) -> Vec<SlurmEntry> {
     );
     let exit = status.0.get("exit").and_then(serde_json::Value::as_u64);
     let node = status.0.get("node").and_then(|node| Some(node.as_str()?.to_owned()));
+    // Only a job with several tasks can be an element, so the others need no specification.
+    let slurm = (status.count("tasks") > 1).then(|| job.spec(tree).slurm.as_ref()).flatten();
+    let element = slurm.and_then(|slurm| slurm.element.as_ref());
     vec![SlurmEntry {
+        element: element.map(|element| (element.array_id, element.array.number(element.index))),
         number: status.count("id"),
         step: None,
         task: None,
@@ -224,9 +242,16 @@ fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEnt
     let requeued = lines.values().filter(|line| line.get(1) == Some(&"ready")).count() as u64;
     let started = requeued
         + ["tasks_running", "tasks_done", "tasks_failed"].map(|key| status.count(key)).iter().sum::<u64>();
-    let array = &job.spec(tree).array;
+    let (array, has_element_jobs) = (&job.spec(tree).array, job.spec(tree).has_element_jobs());
     let node = status.0.get("node").and_then(|node| Some(node.as_str()?.to_owned()));
     let entry = |index: u64| {
+        if has_element_jobs
+            && index < started
+            && let Ok(element) = tree.job(first + index).status()
+            && let Some(entry) = job_entries(tree, element).pop()
+        {
+            return entry;
+        }
         let line = lines.get(&index);
         let field = |at: usize| line.and_then(|line| line.get(at)).copied().unwrap_or_default();
         let (state, exit, node) = match line {
@@ -239,11 +264,12 @@ fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEnt
             None => (SlurmState::Pending, None, None),
         };
         let task = u32::try_from(index).unwrap_or(u32::MAX);
-        let number = if *array == Array::ONE { task } else { array.number(task) };
+        let number = array.as_ref().map_or(task, |array| array.number(task));
         SlurmEntry {
             job: Rc::clone(job),
             number: first + index,
             task: Some(number),
+            element: None,
             step: None,
             state,
             exit,

@@ -3,14 +3,14 @@
 use super::entries::{Label, SlurmEntry};
 use super::options::PARTITION;
 use super::state::SlurmState;
+use super::times;
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::file_pattern::{PatternValues, fill};
 use kos_types::accounts::{show_group, show_user};
 use kos_view::status::{StatusFields, unix_seconds};
-use serde_json::Value;
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::fs;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Field {
@@ -43,6 +43,10 @@ pub(super) enum Field {
     Ended,
     Exit,
     Dir,
+    /// The path of the script.
+    Command,
+    Stdout,
+    Stderr,
     TimeLeft,
     Gpus,
     Account,
@@ -92,6 +96,9 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Ended, 'e', "EndTime", "END_TIME", "End"),
     (Field::Exit, ' ', "exit_code", "", "ExitCode"),
     (Field::Dir, 'Z', "WorkDir", "WORK_DIR", "WorkDir"),
+    (Field::Command, 'o', "Command", "COMMAND", ""),
+    (Field::Stdout, ' ', "STDOUT", "", ""),
+    (Field::Stderr, ' ', "STDERR", "", ""),
     (Field::TimeLeft, 'L', "TimeLeft", "TIME_LEFT", ""),
     (Field::Gpus, 'b', "tres-per-node", "TRES_PER_NODE", ""),
     (Field::Account, 'a', "Account", "ACCOUNT", "Account"),
@@ -113,7 +120,6 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Fixed(""), 'n', "ReqNodes", "REQ_NODES", ""),
     (Field::Fixed(""), 'x', "ExcNodes", "EXC_NODES", ""),
     (Field::Fixed("(null)"), 'f', "Feature", "FEATURES", ""),
-    (Field::Fixed("(null)"), 'o', "Command", "COMMAND", ""),
     (Field::Fixed("(null)"), 'v', "Reservation", "RESERVATION", ""),
     (Field::Fixed("(null)"), 'w', "WCKey", "WCKEY", ""),
     (Field::Fixed("(null)"), 'W', "Licenses", "LICENSES", ""),
@@ -160,20 +166,16 @@ pub(super) struct FieldFormatter<'a> {
 
 impl<'a> FieldFormatter<'a> {
     pub(super) fn new(tree: &'a JobsDir) -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        Self { tree, running: OnceCell::new(), hosts: OnceCell::new(), now }
+        Self { tree, running: OnceCell::new(), hosts: OnceCell::new(), now: times::now() }
     }
 
     pub(super) fn value(&self, entry: &SlurmEntry, field: Field) -> String {
-        let step_time = |secs: u64| kos_types::utc(secs.cast_signed());
         let value = match (&entry.step, field) {
             (Some(step), Field::Name) => step.name.clone(),
             (Some(step), Field::NodeCount) => step.shares.len().to_string(),
             (Some(step), Field::Cores) => {
                 step.shares.iter().map(|share| share.cores).sum::<u32>().to_string()
             }
-            (Some(step), Field::Started) => step_time(step.started_secs),
-            (Some(_), Field::Ended) => timestamp(entry, "ended").map_or_else(|| time(""), step_time),
             _ => self.job_value(entry, field),
         };
         kos_types::printable(&value).into_owned()
@@ -182,28 +184,24 @@ impl<'a> FieldFormatter<'a> {
     fn job_value(&self, entry: &SlurmEntry, field: Field) -> String {
         let job = &entry.job.status;
         let spec = || entry.job.spec(self.tree);
-        let text = |key: &str| job.0.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let time = |key| timestamp(entry, key).map_or_else(|| "Unknown".to_owned(), times::local);
         let label = |label| entry.job.label(self.tree, label);
-        let begins = || Some(spec().begin?.unix_secs(timestamp(entry, "submitted")?));
-        let machines = || spec().ranks.as_ref().map_or(1, |ranks| ranks.count);
+        let machines = || {
+            let asked = spec().slurm.as_ref().map_or(1, |slurm| slurm.nodes());
+            spec().ranks.as_ref().map_or(asked, |ranks| ranks.count)
+        };
         match field {
             Field::Id => entry.id(),
             Field::Number => entry.number.to_string(),
-            Field::ArrayId => job.display("id"),
-            Field::Task => entry.task.map_or_else(|| "N/A".to_owned(), |task| task.to_string()),
+            Field::ArrayId => entry.in_array().map_or(entry.number, |(array, _)| array).to_string(),
+            Field::Task => entry.in_array().map_or_else(|| "N/A".to_owned(), |(_, task)| task.to_string()),
             Field::Name => job.display("name"),
             Field::User => show_user(&job.display("uid")),
             Field::Uid => job.display("uid"),
             Field::Gid => job.display("gid"),
             Field::State => entry.state.names().0.to_owned(),
             Field::StateCompact => entry.state.names().1.to_owned(),
-            Field::Reason if job.display("state") == "waiting" => "Dependency".to_owned(),
-            Field::Reason if job.display("state") == "suspended" && entry.state == SlurmState::Pending => {
-                "JobHeldUser".to_owned()
-            }
-            Field::Reason if entry.state == SlurmState::Pending && begins() > Some(self.now) => {
-                "BeginTime".to_owned()
-            }
+            Field::Reason if entry.state == SlurmState::Pending => self.why_pending(entry).to_owned(),
             Field::Reason => entry.state.reason().to_owned(),
             Field::NodeOrReason if entry.state == SlurmState::Running => self.value(entry, Field::Nodes),
             Field::NodeOrReason => format!("({})", self.value(entry, Field::Reason)),
@@ -227,15 +225,27 @@ impl<'a> FieldFormatter<'a> {
             Field::Used => format_duration(self.seconds(entry)),
             Field::UsedSeconds => self.seconds(entry).to_string(),
             Field::Limit => spec().time_secs.map_or_else(|| "UNLIMITED".to_owned(), format_duration),
-            Field::Submitted => time(&text("submitted")),
-            Field::Started => time(&text("started")),
-            Field::Ended => time(&text("ended")),
+            Field::Submitted => time("submitted"),
+            Field::Started => time("started"),
+            Field::Ended => time("ended"),
             Field::Exit => exit(entry.exit.unwrap_or_default()),
             Field::Dir => {
-                let work_dir = spec().slurm.as_ref().and_then(|slurm| slurm.chdir.clone());
-                work_dir
-                    .unwrap_or_else(|| self.tree.job(job.count("id")).dir.join("work").display().to_string())
+                let recorded = spec().submission.as_ref().and_then(|submission| submission.work_dir.as_ref());
+                let dir =
+                    recorded.or_else(|| spec().slurm.as_ref()?.chdir.as_ref()).map_or("", String::as_str);
+                let path = self.tree.job(job.count("id")).dir.join("work").join(dir);
+                path.components().as_path().display().to_string()
             }
+            Field::Command => {
+                let script = spec().submission.as_ref().and_then(|submission| submission.script.clone());
+                script.unwrap_or_else(|| "(null)".to_owned())
+            }
+            Field::Stdout => self.output_file(entry, spec().output.as_deref(), "stdout"),
+            Field::Stderr => self.output_file(
+                entry,
+                spec().error.as_deref().or_else(|| spec().output.as_deref()),
+                "stderr",
+            ),
             Field::Group => show_group(&job.display("gid")),
             Field::TaskCores => spec().slurm.as_ref().map_or(1, |slurm| slurm.cpus_per_task).to_string(),
             Field::Tasks => spec().slurm.as_ref().map_or(1, |slurm| slurm.ntasks()).to_string(),
@@ -255,6 +265,42 @@ impl<'a> FieldFormatter<'a> {
             }
             Field::Fixed(value) => value.to_owned(),
         }
+    }
+
+    fn why_pending(&self, entry: &SlurmEntry) -> &'static str {
+        let (state, spec) = (entry.job.status.display("state"), entry.job.spec(self.tree));
+        let begins = spec.begin.zip(timestamp(entry, "submitted")).map(|(begin, at)| begin.unix_secs(at));
+        let has_not_started = |&id: &u64| {
+            let is_waiting = |status: StatusFields| !status.has_ended() && status.display("started") == "-";
+            self.tree.job(id).status().is_ok_and(is_waiting)
+        };
+        if state == "suspended" || spec.is_held {
+            "JobHeldUser"
+        } else if state == "waiting"
+            || spec.slurm.iter().flat_map(|slurm| &slurm.after_start).any(has_not_started)
+        {
+            "Dependency"
+        } else if begins > Some(self.now) {
+            "BeginTime"
+        } else {
+            entry.state.reason()
+        }
+    }
+
+    /// Returns the path that a pattern of `--output` or `--error` names, or else that of the job's own file `own`.
+    fn output_file(&self, entry: &SlurmEntry, pattern: Option<&str>, own: &str) -> String {
+        let (status, array) = (&entry.job.status, entry.in_array());
+        let values = PatternValues {
+            job: array.map_or(entry.number, |(array, _)| array),
+            id: entry.number,
+            task: array.map(|(_, task)| task),
+            name: &status.display("name"),
+            user: &show_user(&status.display("uid")),
+            node: entry.node.as_deref().unwrap_or("%N"),
+        };
+        let (dir, file) =
+            (self.tree.job(status.count("id")).dir, pattern.and_then(|pattern| fill(pattern, &values)));
+        file.map_or_else(|| dir.join(own), |file| dir.join("work").join(file)).display().to_string()
     }
 
     /// Returns the host names of the nodes that run a job or task. Slurm clients connect to these names, so
@@ -337,11 +383,6 @@ pub(super) fn format_duration(seconds: u64) -> String {
     format!("{days}{hours:02}:{minutes:02}:{:02}", seconds % 60)
 }
 
-/// Truncates a UTC timestamp from a status file to whole seconds. A missing timestamp becomes `Unknown`.
-fn time(text: &str) -> String {
-    text.split_once('.').map_or_else(|| "Unknown".to_owned(), |(seconds, _)| seconds.to_owned())
-}
-
 /// Formats an exit status as Slurm's `STATUS:SIGNAL`.
 fn exit(status: u64) -> String {
     // Linux has 64 signals.
@@ -366,6 +407,5 @@ mod tests {
     fn times_and_exit_codes_use_slurm_format() {
         assert_eq!([0, 61, 90_000].map(format_duration), ["00:00:00", "00:01:01", "1-01:00:00"]);
         assert_eq!([0, 3, 143].map(exit), ["0:0", "3:0", "0:15"]);
-        assert_eq!([time("2026-12-23T04:15:00.123Z"), time("")], ["2026-12-23T04:15:00", "Unknown"]);
     }
 }

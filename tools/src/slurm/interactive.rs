@@ -8,7 +8,7 @@ use super::step::{ledger, server};
 use crate::jobs::tree::{JobHandle, JobsDir};
 use crate::jobs::{CANCEL, submit};
 use kos_core::job::sched::is_unschedulable;
-use kos_core::job::spec::{self, SLURM_STEPS};
+use kos_core::job::spec::{self, SLURM_STEPS, submission};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::io::Write;
@@ -16,6 +16,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+const SCRIPT: &[u8] = b"#!/bin/sh\nexec \"$KOS_MOUNT\"/bin/srun --serve\n";
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
 /// How long a job may be queued before the user is told why.
@@ -41,19 +42,16 @@ impl InteractiveJob {
     ) -> SlurmResult<u8> {
         let has_image = self.header.iter().any(|line| line.contains("image="));
         let export = if has_image { kos_types::image::DOWNLOAD_VARIABLES } else { "NONE" };
-        let script = format!(
-            "#!/bin/sh\n{}\n#SBATCH --no-requeue --export={export}\n#KOS --on={SLURM_STEPS}\n{}\n\
-             exec \"$KOS_MOUNT\"/bin/srun --serve\n",
-            sbatch::MARK,
-            self.header.join("\n")
-        );
+        let own =
+            format!("{}\n#SBATCH --no-requeue --export={export}\n#KOS --on={SLURM_STEPS}", sbatch::MARK);
+        let script = submission::attach(SCRIPT, &[&[own], &self.header[..]].concat());
         sbatch::warn_about_ignored(
             self.command,
-            &spec::parse(script.as_bytes()).map_err(|e| format!("error: {e}"))?,
+            &spec::parse(&script).map_err(|e| format!("error: {e}"))?,
             false,
         );
         let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
-        let job = submit::submit(tree, Path::new(self.command), script.as_bytes(), 0o666)?;
+        let job = submit::submit(tree, Path::new(self.command), &script, 0o666)?;
         let mut owner = ledger::lock(&job.dir.join(server::OWNER))?;
         let status = self.await_start(tree, &job, &mut signals).and_then(|allocation| work(&allocation));
         match &status {

@@ -37,10 +37,21 @@ impl Landing {
     }
 
     /// Describes this process for the job's header.
-    pub(super) fn submission(&self, spec: &Spec) -> SlurmResult<Submission> {
+    pub(super) fn submission(&self, spec: &Spec, script: Option<&Path>) -> SlurmResult<Submission> {
         let names =
             resource_limits::selected(spec.slurm.as_ref().and_then(|slurm| slurm.propagate.as_deref()))?;
+        let text = |path: PathBuf| path.components().collect::<PathBuf>().to_string_lossy().into_owned();
+        let is_chosen = spec
+            .slurm
+            .as_ref()
+            .and_then(|slurm| slurm.chdir.as_ref())
+            .is_some_and(|dir| dir.starts_with('/'));
+        let starts_here =
+            !spec.is_restricted() && spec.actor.is_none() && self.writable(spec, &self.current_dir).is_some();
         Ok(Submission {
+            script: script.map(|path| text(self.current_dir.join(path))),
+            work_dir: (is_chosen || starts_here).then(|| text(self.work_dir(spec))),
+            host: Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
             dir: self.current_dir.to_string_lossy().into_owned(),
             place: self.filesystem.place(&self.current_dir).map(|place| place.to_string_lossy().into_owned()),
             limits: resource_limits::current(&names)

@@ -2,13 +2,14 @@
 //! invoked under that name. The commands access jobs only through the files of a mount.
 //!
 //! Each command has its own module. They share these modules:
-//! - `options`: parses the arguments.
+//! - `options` and `request`: parse the arguments.
 //! - `entries`, `state` and `workers`: translate jobs and machines to Slurm's model.
 //! - `error`: reports failures.
 //! - `fields` and `cells`: format the output.
 //! - `step` and `interactive`: run job steps, and create the jobs of `srun`, `salloc` and `kos shell`.
 
 mod cells;
+mod copy_output;
 mod enter;
 mod entries;
 mod error;
@@ -16,7 +17,10 @@ mod fields;
 mod install;
 mod interactive;
 mod landing;
+mod mpi;
 mod options;
+mod pbs;
+mod request;
 mod retention;
 mod sacct;
 mod salloc;
@@ -42,7 +46,7 @@ pub(crate) use install::{Install, run as install};
 pub(crate) use shell::{Shell, run as shell};
 pub(crate) use ssh::{Ssh, run as ssh};
 
-use crate::cli::{Exit, Outcome, print_line};
+use crate::cli::{Exit, Failure, Outcome, print_line};
 use crate::jobs::MountSelector;
 use crate::jobs::tree::JobsDir;
 use error::{SlurmError, print_slurm_error};
@@ -85,12 +89,20 @@ pub(crate) fn run(call: &Call) -> Outcome {
     if ["sacctmgr", "sshare"].contains(&&*call.name) {
         return Ok(Exit::Done);
     }
-    if words.first().is_some_and(|word| word == "--help") && call.name != "scancel" {
+    let requests_resources = ["sbatch", "salloc", "srun"].contains(&&*call.name);
+    let is_help =
+        |word: &String| word == "--help" || requests_resources && ["-h", "--usage"].contains(&&**word);
+    if words.first().is_some_and(is_help) && call.name != "scancel" {
         print_line(format_args!(
             "Usage: {} [OPTION...]\nSee docs/guides/slurm.md for the supported options.",
             call.name
         ));
         return Ok(Exit::Done);
+    }
+    if let (copy_output::NAME, [path]) = (&*call.name, words) {
+        return copy_output::run(path)
+            .map(|()| Exit::Done)
+            .map_err(|e| Failure::io("write", Path::new(path), &e));
     }
     let tree = JobsDir::open(&call.place);
     let done = tree.map_err(SlurmError::from).and_then(|tree| match &*call.name {

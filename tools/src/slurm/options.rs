@@ -1,17 +1,6 @@
-//! An option parser with the getopt_long(3) behaviour that Slurm's clients rely on. Long options can be
-//! abbreviated, short options can be combined, and options can be mixed with positional arguments.
+//! The parsed arguments of a Slurm command.
 
-/// The definition of an option, parsed from text such as `jobs=j`. The text consists of the long name, a
-/// marker, and optionally the short letter. The marker says whether the option takes a value:
-/// - `,` means no value.
-/// - `=` means a required value.
-/// - `:` means an optional value, which must be in the same argument as the option.
-#[derive(Clone, Copy)]
-struct OptionDefinition<'a> {
-    name: &'a str,
-    value: char,
-    letter: Option<char>,
-}
+use kos_core::job::spec::getopt::{self, Definition, Value};
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -49,16 +38,26 @@ impl ParsedArgs {
         for pair in variables.split_whitespace() {
             let (variable, name) = pair.split_once('=').unwrap_or((pair, pair));
             let name = name.to_ascii_lowercase().replace('_', "-");
-            let value = std::env::var(format!("{prefix}_{variable}")).unwrap_or_default();
             let is_flag = known
                 .split_whitespace()
-                .map(parse_definition)
-                .any(|own| own.name == name && own.value == ',');
-            let is_off = value.is_empty() || (is_flag && ["0", "no"].contains(&value.as_str()));
-            if !is_off && !self.has(&name) {
-                self.options.insert(0, (name, (!is_flag).then_some(value)));
-            }
+                .map(Definition::parse)
+                .any(|own| own.name == name && own.value == Value::Never);
+            self.add_variable(&name, is_flag, &format!("{prefix}_{variable}"));
         }
+    }
+
+    /// Takes an option from an environment variable, unless the option is already set.
+    pub(super) fn add_variable(&mut self, name: &str, is_flag: bool, variable: &str) {
+        let value = std::env::var(variable).unwrap_or_default();
+        let is_off = value.is_empty() || (is_flag && ["0", "no"].contains(&value.as_str()));
+        if !is_off && !self.has(name) {
+            self.prepend([(name.to_owned(), (!is_flag).then_some(value))]);
+        }
+    }
+
+    /// Adds options that all present ones replace.
+    pub(super) fn prepend(&mut self, options: impl IntoIterator<Item = (String, Option<String>)>) {
+        self.options.splice(..0, options);
     }
 
     /// The last value of an option.
@@ -72,99 +71,25 @@ impl ParsedArgs {
         of.flat_map(|value| value.split(',')).map(str::trim).filter(|one| !one.is_empty()).collect()
     }
 
-    /// Returns the parsed options in command-line order. The argument lists the names of options to leave
-    /// out.
-    pub(super) fn except<'a>(
-        &'a self,
-        but: &'a [&str],
-    ) -> impl Iterator<Item = (&'a str, Option<&'a str>)> + 'a {
-        let of = self.options.iter().filter(|(name, _)| !but.contains(&name.as_str()));
-        of.map(|(name, value)| (name.as_str(), value.as_deref()))
+    pub(super) fn options(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        self.options.iter().map(|(name, value)| (name.as_str(), value.as_deref()))
     }
 }
 
-/// Parses command-line arguments. `known` contains the space-separated option definitions.
-///
-/// If `stops` is true, option parsing ends at the first positional argument. Use this when the remaining
-/// arguments belong to a script.
+/// Parses command-line arguments. `known` contains the space-separated option definitions; see [`Definition::parse`].
 pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<ParsedArgs, String> {
-    let known: Vec<_> = known.split_whitespace().map(parse_definition).collect();
-    let (mut parsed, mut words) = (ParsedArgs::default(), words.iter());
-    while let Some(word) = words.next() {
-        let options: Vec<(OptionDefinition<'_>, Option<String>)> = match word.strip_prefix('-') {
-            Some("-") => break,
-            Some(long) if long.starts_with('-') => vec![parse_long(&known, &long[1..])?],
-            Some(letters) if !letters.is_empty() => parse_short(&known, letters)?,
-            _ => {
-                parsed.positional.push(word.clone());
-                if stops {
-                    break;
-                }
-                continue;
-            }
-        };
-        for (option, mut value) in options {
-            if option.value == '=' && value.is_none() {
-                value = Some(
-                    words.next().ok_or_else(|| format!("option '{word}' requires an argument"))?.clone(),
-                );
-            }
-            parsed.options.push((option.name.to_owned(), value));
-        }
-    }
-    parsed.positional.extend(words.cloned());
-    Ok(parsed)
+    parse_with(&known.split_whitespace().map(Definition::parse).collect::<Vec<_>>(), words, stops)
 }
 
-/// Whether the space-separated option definitions include an option with this long name.
-pub(super) fn defines(known: &str, name: &str) -> bool {
-    known.split_whitespace().any(|text| parse_definition(text).name == name)
-}
-
-fn parse_definition(text: &str) -> OptionDefinition<'_> {
-    let at = text.find([',', '=', ':']).unwrap_or(text.len());
-    let mut rest = text[at..].chars();
-    OptionDefinition { name: &text[..at], value: rest.next().unwrap_or(','), letter: rest.next() }
-}
-
-fn parse_long<'a>(
-    known: &[OptionDefinition<'a>],
-    word: &str,
-) -> Result<(OptionDefinition<'a>, Option<String>), String> {
-    let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-    // Older Slurm versions spelled some options with underscores, such as `--cpu_bind`.
-    let name = &*name.replace('_', "-");
-    let mut found = known.iter().filter(|option| option.name.starts_with(name));
-    let whole = known.iter().find(|option| option.name == name);
-    let option = match (whole, found.next(), found.next()) {
-        (Some(option), ..) | (None, Some(option), None) => *option,
-        (None, None, _) => return Err(format!("unrecognized option '--{name}'")),
-        (None, Some(_), Some(_)) => return Err(format!("option '--{name}' is ambiguous")),
-    };
-    if option.value == ',' && value.is_some() {
-        return Err(format!("option '--{}' doesn't allow an argument", option.name));
-    }
-    Ok((option, value.map(str::to_owned)))
-}
-
-/// Parses a group of short options such as `hj12`, the last of which may have an attached value.
-fn parse_short<'a>(
-    known: &[OptionDefinition<'a>],
-    letters: &str,
-) -> Result<Vec<(OptionDefinition<'a>, Option<String>)>, String> {
-    let mut options = Vec::new();
-    for (at, letter) in letters.char_indices() {
-        let option = known.iter().find(|option| option.letter == Some(letter));
-        let option = *option.ok_or_else(|| format!("invalid option -- '{letter}'"))?;
-        let rest = Some(&letters[at + letter.len_utf8()..]).filter(|rest| !rest.is_empty());
-        if option.value == ',' {
-            options.push((option, None));
-        } else {
-            options.push((option, rest.map(str::to_owned)));
-            break;
-        }
-    }
-    Ok(options)
+/// See [`getopt::parse`].
+pub(super) fn parse_with(
+    known: &[Definition<'_>],
+    words: &[String],
+    stops: bool,
+) -> Result<ParsedArgs, String> {
+    let (options, positional) = getopt::parse(known, words, stops)?;
+    let options = options.into_iter().map(|(option, value)| (known[option].name.to_owned(), value));
+    Ok(ParsedArgs { options: options.collect(), positional })
 }
 
 /// The name of the only cluster and of its only partition.
@@ -192,7 +117,7 @@ mod tests {
             (Some("y"), Some("5"), None)
         );
         assert!(parsed.has("noheader") && parsed.has("exclusive") && !parsed.has("parsable2"));
-        assert_eq!(parsed.except(&["jobs", "job-name", "nice"]).count(), 4);
+        assert_eq!(parsed.options().count(), 9);
     }
 
     #[test]

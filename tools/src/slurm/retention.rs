@@ -64,11 +64,11 @@ pub(super) fn remove_old_periodically(tree: &JobsDir, new_job: u64) -> SlurmResu
 
 /// Whether a Slurm command has submitted the job, and the job's directory holds nothing that the job has produced.
 fn is_disposable(job: &JobHandle) -> io::Result<bool> {
-    let text = job.read("spec")?;
-    if !text.lines().any(|line| [MARK, OFFLINE_MARK].contains(&line)) {
+    let text = fs::read(job.dir.join("spec"))?;
+    if !String::from_utf8_lossy(&text).lines().any(|line| [MARK, OFFLINE_MARK].contains(&line)) {
         return Ok(false);
     }
-    let Spec { output, error, .. } = spec::parse(text.as_bytes()).map_err(io::Error::other)?;
+    let Spec { output, error, .. } = spec::parse(&text).map_err(io::Error::other)?;
     for entry in fs::read_dir(&job.dir)? {
         let entry = entry?;
         let is_disposable = match &*entry.file_name().to_string_lossy() {

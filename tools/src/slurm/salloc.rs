@@ -2,34 +2,28 @@
 
 use super::error::{SlurmResult, print_slurm_error};
 use super::interactive::InteractiveJob;
+use super::request::{Request, directives};
 use super::step::allocation::Allocation;
-use super::{options, sbatch, shell, srun_options};
+use super::{sbatch, shell, srun_options};
+use crate::jobs::submit::default_name;
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::slurm_options;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
-/// The options of `sbatch` that make sense only for a batch script.
-const UNSUPPORTED: &str =
-    "array chdir error export input open-mode output parsable requeue test-only wait wrap";
-const VARIABLES: &str = "ACCOUNT CONSTRAINT GPUS GPUS_PER_NODE GPUS_PER_TASK GRES MEM_PER_CPU MEM_PER_NODE=mem PARTITION \
-    QOS TIMELIMIT=time";
 /// The environment variables that identify a task within the job. They are not passed to the command that
 /// `salloc` runs locally, because that command is not a task.
 const TASK_VARIABLES: [&str; 4] = ["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS"];
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
-    let known = format!("{} immediate:I", sbatch::OPTIONS);
-    let mut parsed = options::parse(&known, words, true)?;
-    parsed.add_environment(&known, "SALLOC", VARIABLES);
-    parsed.refuse(UNSUPPORTED)?;
-    let name =
-        parsed.positional.first().and_then(|program| program.rsplit('/').next()).or(Some("interactive"));
-    let header =
-        sbatch::directives([("job-name", name)].into_iter().chain(parsed.except(&["immediate", "quiet"])))?;
-    let (is_quiet, wait_max) = (parsed.has("quiet"), srun_options::immediate(&parsed)?);
+    let request = Request::parse(slurm_options::Command::Salloc, words)?;
+    let parsed = &request.parsed;
+    let name = parsed.positional.first().map(|program| default_name(program)).or(Some("interactive"));
+    let header = directives([("job-name", name)].into_iter().chain(request.for_job()))?;
+    let (is_quiet, wait_max) = (parsed.has("quiet"), srun_options::immediate(parsed)?);
     InteractiveJob { command: "salloc", header, is_quiet, wait_max }.run(tree, |job| {
         let announce = |verb| {
             if !is_quiet {

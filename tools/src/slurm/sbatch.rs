@@ -1,39 +1,22 @@
-//! `sbatch`: submits a script and prints the job ID. Command-line options are appended to the script's header
-//! as `#SBATCH` lines, so that they override the script's own.
+//! `sbatch`: submits a script and prints the job ID. The options and arguments of the command go into the job file's
+//! submission block, where they replace the script's own options.
 
-use super::error::{SlurmError, SlurmResult, print_slurm_error};
+use super::error::{SlurmResult, print_slurm_error};
 use super::landing::Landing;
-use super::options::{self, ParsedArgs};
+use super::options::ParsedArgs;
+use super::request::{Request, directives, is_time};
 use super::retention::remove_old_periodically;
+use super::{pbs, times};
 use crate::cli::{Exit, Failure, print_line};
 use crate::jobs::tree::JobsDir;
 use crate::jobs::{submit, wait};
-use kos_core::job::spec::{self, Array, Spec};
+use kos_core::job::spec::slurm_options::Command;
+use kos_core::job::spec::{self, Spec, submission};
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 
-/// The options that are recognized. Some are unsupported, and are listed so that the job parser can reject
-/// them with a reason.
-pub(super) const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clusters=M comment= constraint=C \
-    container-env= container-image= container-mount-home, container-mounts= container-name= container-readonly, \
-    container-workdir= no-container-entrypoint, no-container-mount-home, no-container-remap-root, contiguous, \
-    core-spec=S cores-per-socket= cpu-freq= cpus-per-gpu= cpus-per-task=c deadline= delay-boot= dependency=d distribution=m \
-    error=e exclude=x exclusive: export= get-user-env: gpu-bind= gpu-freq= gpus=G gpus-per-node= gpus-per-socket= \
-    gpus-per-task= gres= gres-flags= hint= hold,H input=i job-name=J kill-on-invalid-dep= licenses=L mail-type= mail-user= mem= \
-    mem-bind= mem-per-cpu= mem-per-gpu= mincpus= nice: no-kill:k no-requeue, nodelist=w nodes=N ntasks=n ntasks-per-core= \
-    ntasks-per-gpu= ntasks-per-node= ntasks-per-socket= open-mode= output=o overcommit,O oversubscribe,s parsable, partition=p \
-    power= prefer= priority= profile= propagate: qos=q quiet,Q reboot, requeue, reservation= signal= sockets-per-node= \
-    spread-job, switches= thread-spec= threads-per-core= time=t time-min= tmp= use-min-nodes, verbose,v version,V wait,W \
-    tasks-per-node= test-only, wait-all-nodes= wckey= wrap=";
-/// The `SBATCH_*` environment variables that set options. A variable overrides the same option in the script.
-/// The command line overrides both.
-const VARIABLES: &str = "ACCOUNT ARRAY_INX=array CLUSTERS CONSTRAINT CPUS_PER_GPU DISTRIBUTION ERROR EXCLUSIVE EXPORT GPUS \
-    GPUS_PER_NODE GPUS_PER_TASK GPU_BIND GRES GRES_FLAGS HINT INPUT JOB_NAME MEM_PER_CPU MEM_PER_GPU MEM_PER_NODE=mem NO_REQUEUE \
-    OPEN_MODE OUTPUT OVERCOMMIT PARTITION QOS REQUEUE RESERVATION SIGNAL TIMELIMIT=time WAIT WCKEY";
-/// The options that `sbatch` handles itself instead of adding them to the script.
-const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "test-only", "verbose", "wait", "wrap"];
 /// The header line that `sbatch` adds to every script. It gives the job network access, as Slurm does. The
 /// trailing `# sbatch` marks the job for automatic removal.
 pub(super) const MARK: &str = "#KOS --network=yes # sbatch";
@@ -41,11 +24,11 @@ pub(super) const MARK: &str = "#KOS --network=yes # sbatch";
 pub(super) const OFFLINE_MARK: &str = "#KOS --network=no # sbatch";
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
-    let mut parsed = options::parse(OPTIONS, words, true)?;
-    parsed.add_environment(OPTIONS, "SBATCH", VARIABLES);
-    let (name, script, mode) = script(&parsed)?;
+    let mut request = Request::parse(Command::Sbatch, words)?;
+    let (name, script, mode) = script(&request.parsed)?;
     let landing = Landing::find(&mount(tree))?;
-    let (text, spec) = with_options(&script, &name, &parsed, &landing)?;
+    let (text, spec) = job_file(&script, &name, &mut request, &landing)?;
+    let (parsed, script) = (request.parsed, String::from_utf8_lossy(&script));
     let warn = |job_dir: &Path| {
         landing
             .warnings(&spec, &script, job_dir)
@@ -57,7 +40,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
         print_slurm_error("sbatch", "the script's options are valid; no job was submitted");
         return Ok(Exit::Done);
     }
-    let job = submit::submit(tree, Path::new(&job_file_name(&name)), text.as_bytes(), mode)?;
+    let job = submit::submit(tree, Path::new(&job_file_name(&name)), &text, mode)?;
     warn(&job.dir);
     // This waits until the job is listed, so that an immediate `squeue` finds it.
     if let Some(why) = submit::why_unschedulable(&job) {
@@ -73,8 +56,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
 }
 
 /// Returns the script's name, text and file mode. The script comes from `--wrap`, a file or stdin.
-fn script(parsed: &ParsedArgs) -> SlurmResult<(String, String, u32)> {
-    let (name, mut text, mode) = match (parsed.value("wrap"), parsed.positional.first()) {
+fn script(parsed: &ParsedArgs) -> SlurmResult<(String, Vec<u8>, u32)> {
+    let (name, text, mode) = match (parsed.value("wrap"), parsed.positional.first()) {
         (Some(_), Some(_)) => return Err("error: Script arguments not permitted with --wrap option".into()),
         (Some(line), None) => ("wrap".to_owned(), format!("#!/bin/sh\n{line}\n").into_bytes(), 0o666),
         (None, Some(path)) => {
@@ -93,17 +76,13 @@ fn script(parsed: &ParsedArgs) -> SlurmResult<(String, String, u32)> {
     if text.len() > JOB_SPEC_BYTES_MAX {
         return Err(format!("error: the script exceeds the limit of {} MiB", JOB_SPEC_BYTES_MAX >> 20).into());
     }
-    text = spec::normalize(&text).map_err(|e| format!("error: {e}"))?.into_owned();
+    // A job that submits `$0` passes its job file.
+    let text = submission::detach(&spec::normalize(&text).map_err(|e| format!("error: {e}"))?);
     if !text.starts_with(b"#!") {
         let why = "error: This does not look like a batch script. Its first line must start with #! and the path to an interpreter.";
         return Err(why.into());
     }
     spec::check_placement(&text).map_err(|e| format!("error: {e}"))?;
-    if !text.ends_with(b"\n") {
-        text.push(b'\n');
-    }
-
-    let text = String::from_utf8(text).map_err(|_no| "error: the script is not UTF-8")?;
     Ok((name, text, mode))
 }
 
@@ -121,9 +100,8 @@ pub(super) fn mount(tree: &JobsDir) -> PathBuf {
 }
 
 /// Whether the script's header overrides the default of `sbatch`, which gives a job the network.
-fn turns_network_off(script: &str) -> bool {
-    let header =
-        script.lines().take_while(|line| line.trim().is_empty() || line.trim_start().starts_with('#'));
+fn turns_network_off(script: &[u8]) -> bool {
+    let header = submission::header(script).map(|(_, line)| String::from_utf8_lossy(line));
     // The last line for a key counts.
     let lines: Vec<_> =
         header.filter(|line| line.starts_with("#KOS") && line.contains("--network")).collect();
@@ -131,58 +109,61 @@ fn turns_network_off(script: &str) -> bool {
         .is_ok_and(|spec| !spec.network)
 }
 
-/// Adds the command-line options to the script's header, along with Slurm's defaults for the job name and the
-/// output file. Returns the new script, and what it asks for.
-fn with_options(
-    script: &str,
+/// Returns the job file for a script, and what it asks for. Adds the script's own options to `request`.
+fn job_file(
+    script: &[u8],
     name: &str,
-    parsed: &ParsedArgs,
+    request: &mut Request,
     landing: &Landing,
-) -> SlurmResult<(String, Spec)> {
-    let mut lines = vec![MARK.to_owned()];
-    lines.extend(directives(parsed.except(LOCAL_OPTIONS))?);
-    for word in parsed.positional.iter().skip(1) {
-        if word.contains(['"', '\n']) {
-            return Err(format!(
-                "error: script argument {word:?} contains a double quote or a newline: put \
-                it in the script instead"
-            )
-            .into());
-        }
-        lines.push(format!("#KOS \"--args={word}\""));
+) -> SlurmResult<(Vec<u8>, Spec)> {
+    let (header, is_offline) = (spec::header_options(script), turns_network_off(script));
+    if !request.parsed.has("ignore-pbs") && !header.iter().any(|(name, _)| *name == "ignore-pbs") {
+        request.parsed.prepend(pbs::translate(script)?);
     }
-    let is_offline = turns_network_off(script);
-    if is_offline {
-        OFFLINE_MARK.clone_into(&mut lines[0]);
+    let mut lines = vec![if is_offline { OFFLINE_MARK } else { MARK }.to_owned()];
+    let local_times = header.iter().filter(|(name, _)| is_time(name) && !request.parsed.has(name));
+    lines.extend(directives(local_times.map(|(name, value)| (*name, value.as_deref())))?);
+    lines.extend(directives(request.for_job())?);
+    lines.extend(request.parsed.positional.iter().skip(1).map(|word| submission::argument_line(word)));
+    request.parsed.prepend(header.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    let parsed = &request.parsed;
+    if !parsed.has("job-name") {
+        lines.extend(directives([("job-name", Some(name))])?);
     }
-    let requested =
-        spec::parse(append_to_header(script, &lines).as_bytes()).map_err(|e| format!("error: {e}"))?;
-    if is_offline && requested.ranks.is_some() {
+    let requested = spec::parse(&submission::attach(script, &lines)).map_err(|e| format!("error: {e}"))?;
+    if is_offline && (requested.ranks.is_some() || requested.has_element_jobs()) {
         return Err("error: a job on several nodes needs the network; remove --network=no".into());
     }
+    check_deadline(&requested)?;
     warn_about_ignored("sbatch", &requested, parsed.has("verbose") || parsed.has("test-only"));
-    if requested.name.is_none() {
-        lines.push(directive("job-name=", name)?);
-    }
-    lines.push(landing.submission(&requested)?.line());
+    lines.push(landing.submission(&requested, parsed.positional.first().map(Path::new))?.line());
     if let Some(work_dir) = landing.output_dir(&requested) {
         // Escape `%`, so that the directory's path is not expanded as a filename pattern.
         let dir = work_dir.to_string_lossy().replace('%', "%%");
         for (option, file) in output_files(&requested).into_iter().filter(|(_, file)| !file.starts_with('/'))
         {
-            lines.push(directive(&format!("{option}="), &format!("{dir}/{file}"))?);
+            lines.extend(directives([(option, Some(&*format!("{dir}/{file}")))])?);
         }
     }
-    Ok((append_to_header(script, &lines), requested))
+    Ok((submission::attach(script, &lines), requested))
 }
 
-/// Warns about the job's Slurm options that kosfs ignores. Partition, account and QOS are not reported,
-/// because jobs can be filtered by them. Unless `is_verbose` is set, warns only on a terminal, because
-/// workflow tools expect Slurm's exact output.
+fn check_deadline(requested: &Spec) -> Result<(), &'static str> {
+    let (deadline, now) = (requested.slurm.as_ref().and_then(|slurm| slurm.deadline), times::now());
+    let end =
+        requested.begin.map_or(now, |begin| begin.unix_secs(now).max(now)) + requested.time_secs.unwrap_or(0);
+    match deadline {
+        Some(deadline) if deadline.unix_secs(now) < end => {
+            Err("error: the job cannot end before its --deadline")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Warns about the job's inert options. Unless `is_verbose` is set, warns only on a terminal, because workflow tools
+/// expect Slurm's exact output.
 pub(super) fn warn_about_ignored(command: &str, requested: &Spec, is_verbose: bool) {
-    let ignored = requested.slurm.iter().flat_map(|slurm| &slurm.ignored).map(String::as_str);
-    let ignored: Vec<_> =
-        ignored.filter(|name| !["partition", "p", "account", "A", "qos", "q"].contains(name)).collect();
+    let ignored = requested.slurm.as_ref().map(|slurm| &slurm.ignored[..]).unwrap_or_default();
     if !ignored.is_empty() && (is_verbose || io::stderr().is_terminal()) {
         print_slurm_error(command, &format!("warning: these options have no effect: {}", ignored.join(", ")));
     }
@@ -190,40 +171,9 @@ pub(super) fn warn_about_ignored(command: &str, requested: &Spec, is_verbose: bo
 
 /// Returns the job's `output` and `error` file patterns. Relative paths start at the job's working directory.
 fn output_files(requested: &Spec) -> Vec<(&'static str, &str)> {
-    let is_single = requested.array == Array::ONE || requested.ranks.is_some();
-    let own = if is_single { "slurm-%j.out" } else { "slurm-%A_%a.out" };
+    let own = if requested.array.is_none() { "slurm-%j.out" } else { "slurm-%A_%a.out" };
     let output = Some(("output", requested.output.as_deref().unwrap_or(own)));
     output.into_iter().chain(requested.error.as_deref().map(|error| ("error", error))).collect()
-}
-
-/// Formats options and their values as `#SBATCH` lines.
-pub(super) fn directives<'a>(
-    options: impl Iterator<Item = (&'a str, Option<&'a str>)>,
-) -> SlurmResult<Vec<String>> {
-    let line = |(option, value)| match value {
-        Some(value) => directive(&format!("{option}="), value),
-        None => Ok(format!("#SBATCH --{option}")),
-    };
-    options.map(line).collect()
-}
-
-/// Formats an option as a quoted `#SBATCH` line.
-fn directive(option: &str, value: &str) -> Result<String, SlurmError> {
-    let quote = if value.contains('"') { '\'' } else { '"' };
-    if value.contains('\n') || value.contains(quote) {
-        return Err(format!(
-            "error: --{option}{value}: a value cannot contain a newline or both kinds of quotes"
-        )
-        .into());
-    }
-    Ok(format!("#SBATCH {quote}--{option}{value}{quote}"))
-}
-
-/// Inserts `lines` at the end of the script's comment header, where they override earlier options.
-fn append_to_header(script: &str, lines: &[String]) -> String {
-    let is_head = |line: &&str| line.trim().is_empty() || line.trim_start().starts_with('#');
-    let end: usize = script.split_inclusive('\n').take_while(is_head).map(str::len).sum();
-    [&script[..end], &lines.join("\n"), "\n", &script[end..]].concat()
 }
 
 /// Returns the file name under which to submit the script. This is normally the script's own name. Two kinds
@@ -238,16 +188,17 @@ fn job_file_name(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::error::SlurmError;
     use super::*;
 
     fn text(script: &str, words: &[&str]) -> Result<Spec, String> {
         let words: Vec<_> = words.iter().map(|&word| word.to_owned()).collect();
-        let parsed = options::parse(OPTIONS, &words, true)?;
-        let with_landing = |landing| with_options(script, "job.sh", &parsed, &landing);
+        let mut request = Request::parse(Command::Sbatch, &words)?;
+        let with_landing = |landing| job_file(script.as_bytes(), "job.sh", &mut request, &landing);
         let (text, _) =
             Landing::find(Path::new("/none")).and_then(with_landing).map_err(|SlurmError(why)| why)?;
-        assert!(text.contains("\necho\n"), "{text}");
-        Ok(spec::parse(text.as_bytes()).expect("a script"))
+        assert_eq!(submission::detach(&text), script.as_bytes());
+        Ok(spec::parse(&text).expect("a script"))
     }
 
     const SCRIPT: &str = "#!/bin/sh\n#SBATCH -t 5 -J 'a b'\n\n# words\necho\n#SBATCH -t 7\n";
@@ -277,7 +228,29 @@ mod tests {
         assert!(
             text(SCRIPT, &["-J", "a\nb", "x.sh"]).is_err_and(|why| why.contains("cannot contain a newline"))
         );
-        assert!(text(SCRIPT, &["x.sh", "\""]).is_err());
+        assert!(
+            text(SCRIPT, &["--deadline=now+4minutes", "x.sh"]).is_err_and(|why| why.contains("deadline"))
+        );
+        assert!(text(SCRIPT, &["--lic=a", "x.sh"]).is_err_and(|why| why.contains("--licenses")));
+    }
+
+    #[test]
+    fn values_and_arguments_may_contain_quotes() {
+        let word = "{\"it's\": 1} #";
+        let spec = text(SCRIPT, &["-J", word, "x.sh", word]).expect("good");
+        assert_eq!((spec.name.as_deref(), &spec.args[..]), (Some(word), &[word.to_owned()][..]));
+    }
+
+    #[test]
+    fn pbs_lines_are_translated_or_refused() {
+        let script = "#!/bin/sh\n#PBS -N old -t 1-3 -j oe\n#PBS -l nodes=1:ppn=2,walltime=1:00:00,mem=2gb\n";
+        let spec = text(script, &["-Jnew", "x.sh"]).expect("good");
+        assert_eq!((spec.tasks().count, spec.cpus, spec.time_secs), (3, Some(2), Some(3600)));
+        assert_eq!((spec.name.as_deref(), spec.mem_bytes), (Some("new"), Some(2 << 30)));
+        for script in ["#!/bin/sh\n#PBS -l host=a\n", "#!/bin/sh\n#BSUB -n 2\n"] {
+            assert!(text(script, &["x.sh"]).is_err_and(|why| why.contains("line 2")));
+            assert!(text(script, &["--ignore-pbs", "x.sh"]).is_ok());
+        }
     }
 
     #[test]

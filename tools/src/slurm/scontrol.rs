@@ -4,14 +4,15 @@ use super::entries::{SlurmFilter, find};
 use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter};
 use super::options::PARTITION;
-use super::{options, workers};
+use super::state::SlurmState;
+use super::{options, times, workers};
 use crate::cli::{Failure, Outcome, print_line};
 use crate::files::cluster_status;
 use crate::files::maintenance::{self, Expiry};
-use crate::jobs::tree::JobsDir;
+use crate::jobs::tree::{JobHandle, JobsDir};
 use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{
-    Begin, PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update, time_limit_secs,
+    HOLD_UPDATE, PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update, time_limit_secs,
 };
 use rustix::fs::{XattrFlags, setxattr};
 use rustix::io::Errno;
@@ -21,7 +22,7 @@ const OPTIONS: &str =
 /// The output of `scontrol show config`, from which clients read the maximum array size and how long finished
 /// jobs stay visible.
 const CONFIG: &str = "MaxArraySize            = 1001\nMinJobAge               = 300 sec";
-const SHOWN: [(&str, Field); 13] = [
+const SHOWN: [(&str, Field); 22] = [
     ("JobId", Field::Number),
     ("JobName", Field::Name),
     ("UserId", Field::User),
@@ -34,8 +35,18 @@ const SHOWN: [(&str, Field); 13] = [
     ("StartTime", Field::Started),
     ("EndTime", Field::Ended),
     ("NodeList", Field::Nodes),
+    ("BatchHost", Field::FirstNode),
+    ("Partition", Field::Partition),
+    ("NumNodes", Field::NodeCount),
     ("NumCPUs", Field::Cores),
+    ("NumTasks", Field::Tasks),
+    ("CPUs/Task", Field::TaskCores),
+    ("Command", Field::Command),
+    ("WorkDir", Field::Dir),
+    ("StdErr", Field::Stderr),
+    ("StdOut", Field::Stdout),
 ];
+const SHOWN_IN_ARRAYS: [(&str, Field); 2] = [("ArrayJobId", Field::ArrayId), ("ArrayTaskId", Field::Task)];
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let parsed = options::parse(OPTIONS, words, false)?;
@@ -72,11 +83,6 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         [command @ ("suspend" | "resume" | "hold" | "release" | "requeue"), ref ids @ ..]
             if !ids.is_empty() =>
         {
-            let command = match command {
-                "hold" => "suspend",
-                "release" => "resume",
-                command => command,
-            };
             ids.iter().flat_map(|ids| ids.split(',')).try_for_each(|id| send_command(tree, id, command))?;
         }
         _ => return Err(format!("error: unsupported command: {}", words.join(" ")).into()),
@@ -92,7 +98,10 @@ fn show(tree: &JobsDir, ids: &[&str], separator: &str) -> SlurmResult {
     }
     let formatter = FieldFormatter::new(tree);
     for entry in &entries {
-        let fields = SHOWN.map(|(name, field)| format!("{name}={}", formatter.value(entry, field)));
+        let in_array = SHOWN_IN_ARRAYS.iter().filter(|_| entry.in_array().is_some());
+        let fields = SHOWN[..1].iter().chain(in_array).chain(&SHOWN[1..]);
+        let fields: Vec<_> =
+            fields.map(|&(name, field)| format!("{name}={}", formatter.value(entry, field))).collect();
         print_line(fields.join(separator));
     }
     Ok(())
@@ -181,11 +190,9 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
             }
             // Store an absolute time, because a relative time would count from the job's submission.
             "starttime" => {
-                let begin = Begin::parse(value).map_err(|why| format!("error: {field}={why}"))?;
-                lines += &format!(
-                    "{field}={}\n",
-                    kos_types::utc(begin.unix_secs(FieldFormatter::new(tree).now).cast_signed())
-                );
+                let time =
+                    times::resolve(value, times::now()).map_err(|why| format!("error: {field}={why}"))?;
+                lines += &format!("{field}={}\n", kos_types::utc(time.cast_signed()));
             }
             _ => lines += &format!("{word}\n"),
         }
@@ -203,7 +210,11 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
     // Validate the update before sending it, to get a useful message. The mount would return only an error
     // number.
     apply_update(&mut job.spec()?, lines.as_bytes()).map_err(|e| format!("error: {e}"))?;
-    let text = job.stored_update()? + &lines;
+    store_update(&job, &(job.stored_update()? + &lines))
+}
+
+fn store_update(job: &JobHandle, text: &str) -> SlurmResult {
+    let id = job.id;
     let set = |attribute| setxattr(&job.dir, attribute, text.as_bytes(), XattrFlags::empty());
     match set(UPDATE_ATTRIBUTE).or_else(|e| if e == Errno::PERM { set(PRIVILEGED_UPDATE_ATTRIBUTE) } else { Err(e) }) {
         Err(Errno::PERM) => Err(format!(
@@ -214,21 +225,45 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
     }
 }
 
-/// Sends a `ctl` command to a job or to one task of an array.
+/// Keeps a job's waiting tasks from starting, or lets them start again. Running tasks are not affected.
+fn set_hold(job: &JobHandle, is_held: bool) -> SlurmResult {
+    let stored = job.stored_update()?;
+    if stored.contains(HOLD_UPDATE) != is_held {
+        store_update(job, &if is_held { stored + HOLD_UPDATE } else { stored.replace(HOLD_UPDATE, "") })?;
+    }
+    // `sbatch --hold` suspends a job before it has started.
+    if !is_held && job.status()?.count("tasks_running") == 0 {
+        job.write_ctl("resume")?;
+    }
+    Ok(())
+}
+
+/// Applies a command to a job or to one task of an array. The elements of an array may be jobs of their own.
 fn send_command(tree: &JobsDir, id: &str, command: &str) -> SlurmResult {
-    let (entries, _) = find(tree, &SlurmFilter { jobs: vec![id], ..SlurmFilter::default() })?;
-    let entry = entries.first().ok_or("error: Invalid job id specified")?;
-    let job = &entry.job.status;
-    let is_whole = id.parse() == Ok(job.count("id"));
-    let command = match entry.task {
-        Some(_) if !is_whole && command != "requeue" => {
-            return Err(Failure::new(format!(
-                "{id}: only requeue accepts a single task; name the whole job instead"
-            ))
-            .into());
+    let (mut entries, _) = find(tree, &SlurmFilter { jobs: vec![id], ..SlurmFilter::default() })?;
+    if entries.is_empty() {
+        return Err("error: Invalid job id specified".into());
+    }
+    if command == "requeue" && entries.iter().any(|entry| entry.element.is_some()) {
+        entries.retain(|entry| entry.state == SlurmState::Running || entry.id() == id);
+    }
+    entries.dedup_by_key(|entry| entry.job.status.count("id"));
+    for entry in entries {
+        let status = &entry.job.status;
+        let job = tree.job(status.count("id"));
+        match (entry.task.filter(|_| id.parse() != Ok(job.id)), command) {
+            (None, "hold" | "release") => set_hold(&job, command == "hold")?,
+            (None, _) => job.write_ctl(command)?,
+            (Some(_), "requeue") => {
+                job.write_ctl(&format!("requeue {}", entry.number - status.count("first_task_id")))?
+            }
+            (Some(_), _) => {
+                return Err(format!(
+                    "error: {id}: only requeue accepts a single task; name the whole job instead"
+                )
+                .into());
+            }
         }
-        Some(_) if !is_whole => format!("{command} {}", entry.number - job.count("first_task_id")),
-        _ => command.to_owned(),
-    };
-    Ok(tree.job(job.count("id")).write_ctl(&command)?)
+    }
+    Ok(())
 }

@@ -2,14 +2,16 @@
 
 use super::error::{SlurmResult, print_slurm_error};
 use super::interactive::InteractiveJob;
-use super::sbatch;
+use super::mpi;
+use super::request::directives;
 use super::srun_options::SrunOptions;
 use super::step::allocation::Allocation;
 use super::step::ledger::{RunningStep, StepRecord};
 use super::step::messages::{Input, Launch, TaskLaunch};
 use super::step::output::{Destination, OutputStyle, StepOutput};
-use super::step::plan::{GpuRequest, JobShape, StepPlan, StepRequest};
+use super::step::plan::{JobShape, StepPlan, StepRequest};
 use super::step::{environment, server, supervisor, terminal};
+use crate::jobs::submit::default_name;
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::file_pattern::{PatternValues, StepValues, fill_for_step};
 use std::io::{self, IsTerminal};
@@ -27,7 +29,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
     }
     let mut options = SrunOptions::parse(words)?;
     use_host_names(tree, &mut options.request);
-    let named = options.parsed.value("jobid").map(str::to_owned).or_else(|| env::var("SLURM_JOB_ID").ok());
+    let named =
+        options.given.parsed.value("jobid").map(str::to_owned).or_else(|| env::var("SLURM_JOB_ID").ok());
     let job = match (current, named) {
         (Some(job), Some(id)) if id.parse() == Ok(job.slurm_id()) => Some(job),
         (_, Some(id)) => Some(super::enter::attach(tree, &id)?),
@@ -40,9 +43,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
         check_container(&job, &options)?;
         return run_step(&job, &options);
     }
-    let header =
-        sbatch::directives([("job-name", Some(step_name(&options)))].into_iter().chain(options.for_job()))?;
-    let (is_quiet, wait_max) = (options.parsed.has("quiet"), options.wait_max);
+    let header = directives([("job-name", Some(step_name(&options)))].into_iter().chain(options.for_job()))?;
+    let (is_quiet, wait_max) = (options.given.parsed.has("quiet"), options.wait_max);
     InteractiveJob { command: "srun", header, is_quiet, wait_max }.run(tree, |job| run_step(job, &options))
 }
 
@@ -62,10 +64,10 @@ fn use_host_names(tree: &JobsDir, request: &mut StepRequest) {
 
 /// Refuses container options that differ from the job's, because a step runs in the job's sandbox.
 fn check_container(job: &Allocation, options: &SrunOptions) -> SlurmResult<()> {
-    let lines = sbatch::directives(
+    let lines = directives(
         options.for_job().filter(|(name, _)| matches!(*name, "container-image" | "container-mounts")),
     )?;
-    if lines.is_empty() && options.parsed.has("container-name") && job.job.spec()?.image.is_none() {
+    if lines.is_empty() && options.given.parsed.has("container-name") && job.job.spec()?.image.is_none() {
         return Err(
             "error: --container-name: the job has no container; add --container-image to its script".into()
         );
@@ -85,12 +87,12 @@ fn check_container(job: &Allocation, options: &SrunOptions) -> SlurmResult<()> {
 }
 
 fn step_name(options: &SrunOptions) -> &str {
-    let program = &options.parsed.positional[0];
-    options.parsed.value("job-name").or_else(|| program.rsplit('/').next()).unwrap_or(program)
+    let program = &options.given.parsed.positional[0];
+    options.given.parsed.value("job-name").unwrap_or_else(|| default_name(program))
 }
 
 pub(super) fn run_step(job: &Allocation, options: &SrunOptions) -> SlurmResult<u8> {
-    let parsed = &options.parsed;
+    let parsed = &options.given.parsed;
     let shape = JobShape {
         hosts: &job.hosts,
         cores: job.number("KOS_CPUS").unwrap_or(1),
@@ -99,9 +101,6 @@ pub(super) fn run_step(job: &Allocation, options: &SrunOptions) -> SlurmResult<u
         cpus_per_task: job.number("SLURM_CPUS_PER_TASK").unwrap_or(1),
     };
     let plan = StepPlan::new(shape, &options.request).map_err(|why| format!("error: {why}"))?;
-    if let Some(mpi) = parsed.value("mpi").filter(|&mpi| mpi != "none" && plan.tasks > 1) {
-        return Err(format!("error: --mpi={mpi}: srun cannot launch MPI programs: use mpirun PROGRAM").into());
-    }
     // A step inside another step must share resources, because it would otherwise wait for its parent forever.
     let overlaps = job.text("SLURM_STEP_NUM_TASKS").is_some()
         || ["overlap", "oversubscribe", "external-launcher", "interactive"]
@@ -109,6 +108,9 @@ pub(super) fn run_step(job: &Allocation, options: &SrunOptions) -> SlurmResult<u
             .any(|name| parsed.has(name));
     let directory = env::current_dir()?
         .join(parsed.value("container-workdir").or_else(|| parsed.value("chdir")).unwrap_or_default());
+    if plan.tasks > 1 {
+        mpi::check(parsed.value("mpi"), &parsed.positional[0], &directory)?;
+    }
     let running =
         job.ledger.begin((step_name(options), overlaps), options.wait_max, |taken| plan.place(taken))?;
     let status = PlacedStep { job, options, plan: &plan, record: &running.record, directory }.run(&running);
@@ -128,7 +130,7 @@ struct PlacedStep<'a> {
 
 impl PlacedStep<'_> {
     fn run(&self, running: &RunningStep) -> io::Result<u8> {
-        let parsed = &self.options.parsed;
+        let parsed = &self.options.given.parsed;
         let mut destinations = vec![[Destination::Stdout, Destination::Stderr]; self.plan.tasks as usize];
         for (position, share) in self.record.shares.iter().enumerate() {
             for &rank in &share.ranks {
@@ -161,7 +163,7 @@ impl PlacedStep<'_> {
             return (only_task != Some(rank)).then(|| "/dev/null".to_owned());
         }
         let values = PatternValues {
-            job: job.job.id,
+            job: job.text("SLURM_ARRAY_JOB_ID").and_then(|id| id.parse().ok()).unwrap_or(job.job.id),
             id: job.slurm_id(),
             task: job.number("SLURM_ARRAY_TASK_ID"),
             name: job.text("SLURM_JOB_NAME").unwrap_or_default(),
@@ -176,7 +178,7 @@ impl PlacedStep<'_> {
     }
 
     fn input(&self, position: usize, rank: u32) -> Input {
-        let parsed = &self.options.parsed;
+        let parsed = &self.options.given.parsed;
         let is_local = self.job.local_node == Some(self.record.shares[position].node);
         match self.redirection(parsed.value("input"), position, rank) {
             Some(file) => Input::File(file),
@@ -191,10 +193,11 @@ impl PlacedStep<'_> {
     }
 
     fn launch(&self, position: usize, merges_output: bool) -> Launch {
-        let (parsed, share) = (&self.options.parsed, &self.record.shares[position]);
+        let (parsed, share) = (&self.options.given.parsed, &self.record.shares[position]);
         let is_external = self.job.local_node.is_none();
         let mut environment = environment::exported(&parsed.list("export"), is_external);
         environment::propagate_limits(&mut environment, &self.options.propagated);
+        mpi::guard(&mut environment, self.plan.tasks > 1 && !parsed.has("mpi"));
         // Do not set the step's and the task's environment variables for an interactive shell. Like a batch
         // script, it gets only those of the job.
         let is_shell = parsed.has("interactive");
@@ -205,12 +208,7 @@ impl PlacedStep<'_> {
         let task = |(local, &rank): (u32, &u32)| TaskLaunch {
             rank,
             variables: if is_shell { Vec::new() } else { environment::task_variables(rank, local) },
-            gpus: self.plan.request.gpus.map(|request| match request {
-                GpuRequest::PerTask(count) => {
-                    share.gpus[(local * count) as usize..][..count as usize].to_vec()
-                }
-                GpuRequest::PerNode(_) | GpuRequest::Total(_) => share.gpus.clone(),
-            }),
+            gpus: self.plan.visible_gpus(share, local, self.options.bound_gpus),
             input: self.input(position, rank),
         };
         let mut launch = Launch {

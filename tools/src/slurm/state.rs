@@ -8,6 +8,7 @@ pub(super) enum SlurmState {
     Completed,
     Failed,
     Timeout,
+    Deadline,
     OutOfMemory,
     Cancelled,
     NodeFail,
@@ -22,6 +23,7 @@ impl SlurmState {
             "suspended" if has_started => Self::Running,
             "done" => Self::Completed,
             "failed" if reason == "its time was over" => Self::Timeout,
+            "failed" if reason == kos_core::job::DEADLINE_MISSED => Self::Deadline,
             "failed" if reason.starts_with("used more than its ") && reason.ends_with(" of memory") => {
                 Self::OutOfMemory
             }
@@ -40,6 +42,7 @@ impl SlurmState {
             Self::Completed => ("COMPLETED", "CD"),
             Self::Failed => ("FAILED", "F"),
             Self::Timeout => ("TIMEOUT", "TO"),
+            Self::Deadline => ("DEADLINE", "DL"),
             Self::OutOfMemory => ("OUT_OF_MEMORY", "OOM"),
             Self::Cancelled => ("CANCELLED", "CA"),
             Self::NodeFail => ("NODE_FAIL", "NF"),
@@ -62,7 +65,7 @@ impl SlurmState {
             Self::Pending => "Resources",
             Self::Running | Self::Completed | Self::Cancelled => "None",
             Self::Failed | Self::OutOfMemory => "NonZeroExitCode",
-            Self::Timeout => "TimeLimit",
+            Self::Timeout | Self::Deadline => "TimeLimit",
             Self::NodeFail => "NodeDown",
         }
     }

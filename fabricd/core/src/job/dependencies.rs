@@ -49,6 +49,12 @@ pub(super) fn register<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, spe
     if spec.is_replaceable() || spec.slurm.as_ref().is_some_and(|slurm| slurm.is_singleton) {
         follow_namesakes(txn, job)?;
     }
+    // The job runner waits for the start of these jobs.
+    for &id in spec.slurm.iter().flat_map(|slurm| &slurm.after_start) {
+        if id >= job.id.0 || txn.tables.get(&keys::job(JobId(id)))?.is_none() {
+            return Err(Error::new(Kind::Invalid, format!("after {id}: there is no such job")));
+        }
+    }
     let mut own = None;
     for (how, word) in &spec.after {
         let refused = |why: &str| Err(Error::new(Kind::Invalid, format!("after {word}: {why}")));

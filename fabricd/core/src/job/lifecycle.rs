@@ -12,7 +12,7 @@ use kos_types::{EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Resu
 
 use super::state::{EXIT_CANCELLED, finish_if_complete, mark_ended, put_task, recompute_state};
 use super::submit::put;
-use super::{accounting, address, dependencies, fetcher, job_limits, read, spec};
+use super::{accounting, address, dependencies, elements, fetcher, job_limits, read, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -85,10 +85,13 @@ fn stop_predecessors<T: MetadataRead>(txn: &mut Txn<'_, T>, job: Job) -> Result<
 }
 
 /// Sets a job's number of tasks. For some jobs, this number is decided only just before they start. Has no
-/// effect once a task has started.
+/// effect once a task has started. For a Slurm array, sets the number of tasks of each element.
 pub(super) fn set_task_count<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, tasks: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
-    if job.tasks.started == 0 && !job.state.is_ended() {
+    let is_unstarted = job.tasks.started == 0 && !job.state.is_ended();
+    if is_unstarted && job.reserved_ids > 0 {
+        elements::split(txn, &job, tasks)?;
+    } else if is_unstarted {
         job.tasks.total = tasks.clamp(1, limits::JOB_TASKS_MAX);
         // The resources per task depend on the number of tasks, so record them again.
         if let Ok(spec) = read::spec(&txn.tables, &job) {
@@ -151,6 +154,9 @@ pub(super) fn start<T: MetadataRead>(
     };
     let task = JobTask { state: JobState::Running, node: node.to_owned(), started: txn.now, ..task };
     put_task(txn, id, &task);
+    if node == elements::OWN_JOB {
+        elements::start(txn, &job, index)?;
+    }
     job.tasks.running += 1;
     job.attempt = task.attempt;
     (job.node, job.data) = (task.node, data.to_owned());
@@ -174,8 +180,8 @@ pub(super) fn end<T: MetadataRead>(
     job.tasks.running -= 1;
     job.usage = job.usage.combine(end.usage);
     // Charge the job's owner for this run of the task. Charge nothing if the worker was lost, because the run
-    // then has no known end time and produced no result.
-    if end.cause != EndCause::Lost {
+    // then has no known end time and produced no result. An element that is a job has been charged itself.
+    if end.cause != EndCause::Lost && task.node != elements::OWN_JOB {
         accounting::charge_attempt(txn, &job, task.started, end.usage)?;
     }
     let begins_again = super::requests::is_requeued(&task) && !job.cancel;

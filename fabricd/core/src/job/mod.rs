@@ -9,6 +9,7 @@
 //! - `spec` parses job files.
 //! - `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
 //! - `rerun` queues a finished job again.
+//! - `elements` creates a job for each element of an array that spans machines.
 //! - `privacy` decides who may read a job's files.
 //! - `sched` decides where tasks run.
 //! - `plan` decides when running tasks are paused or stopped.
@@ -22,6 +23,7 @@ mod address;
 mod admission;
 mod callback;
 mod dependencies;
+pub mod elements;
 mod environment;
 mod explain;
 mod fetcher;
@@ -66,7 +68,7 @@ pub(crate) use fetcher::submit_fetcher;
 pub use filter::JobListFilter;
 pub use image::{download_progress, find_image, missing_image_hint};
 pub use inputs::{InputFinder, NAMES_MAX, SealedInputs, describe_cached_share};
-pub use job_limits::exceeded_limit;
+pub use job_limits::{DEADLINE_MISSED, exceeded_limit};
 pub use lifecycle::LOST_TO_FLAPPING;
 pub(crate) use privacy::close_unchecked_jobs;
 pub use privacy::{has_unchecked_jobs, spec_mode};

@@ -4,8 +4,10 @@
 
 use kos_types::{Job, JobId};
 
-/// How long a task has to exit after it is asked to terminate, before it is killed.
-pub const GRACE_MS: u64 = 5_000;
+/// How long a task has to exit after it is asked to terminate, before it is killed, unless its job sets `grace`.
+pub const GRACE_SECS: u64 = 30;
+/// The limit on `grace`, which lets a task keep its resources beyond its time limit.
+pub const GRACE_SECS_MAX: u64 = 3600;
 
 /// One run (attempt) of a task, in progress on a worker. Timestamps are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub struct ActiveAttempt {
     pub is_preempted: bool,
     /// The time at which the attempt was asked to terminate.
     pub terminate_sent_ms: Option<u64>,
+    /// How long the attempt has to exit after that.
+    pub grace_ms: u64,
     /// The attempt is not killed before this time, even if its usual grace period is over.
     pub spared_until_ms: u64,
     /// True if the attempt was killed and its exit has not been reported yet.
@@ -103,7 +107,7 @@ impl ActiveAttempt {
     }
 
     fn kill_ms(&self, asked_ms: u64) -> u64 {
-        asked_ms.saturating_add(GRACE_MS).max(self.spared_until_ms)
+        asked_ms.saturating_add(self.grace_ms).max(self.spared_until_ms)
     }
 
     /// Returns the run time left until the next checkpoint, or `None` if the attempt is frozen or has no

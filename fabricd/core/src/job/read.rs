@@ -51,7 +51,8 @@ pub fn text<T: MetadataRead>(tables: &T, id: JobId) -> Result<Vec<u8>> {
 pub fn spec<T: MetadataRead>(tables: &T, job: &Job) -> Result<Spec> {
     let mut spec = spec::parse(&text(tables, job.id)?)?;
     spec::apply_update(&mut spec, &stored_update(tables, job)?.unwrap_or_default())?;
-    Ok(spec::split_across_machines(&spec, job.tasks.total).unwrap_or(spec))
+    let machines = if spec.array.is_none() { job.tasks.total } else { 1 };
+    Ok(spec::split_across_machines(&spec, machines).unwrap_or(spec))
 }
 
 /// Returns the changes that were made to a job's settings after its submission.

@@ -4,7 +4,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use kos_types::{Cred, FileKind, Ino, JOBS, Job, JobId, JobState, Result, Submitter, TaskCounts, Usage};
+use kos_types::{
+    Cred, FileKind, Ino, JOBS, Job, JobId, JobState, Result, Submitter, TaskCounts, Time, Usage,
+};
 
 use super::read::{self, job};
 use super::record::{JobCounters, decode, encode};
@@ -52,6 +54,7 @@ pub(super) fn submit<T: MetadataRead>(
     mode: u32,
     text: &[u8],
 ) -> Result<Job> {
+    let text = &*spec::submission::marked(text);
     let spec = spec::parse(text)?;
     fetcher::refuse(&spec, "submit")?;
     create(txn, dropped, submitter, mode, (text, &spec))
@@ -71,12 +74,28 @@ pub(super) fn create<T: MetadataRead>(
     let counters = JobCounters { last: id.0 + u64::from(numbers), stored: stored + 1 };
     txn.tables.put(keys::JOBS.to_vec(), counters.encode());
     privacy::note_new_ids(txn, last, counters.last)?;
-    let mut job = Job {
+    let mut job = Job { reserved_ids: numbers, ..new_job(id, dropped, submitter, txn.now) };
+    // Resolve the job's dependencies before adding its symbolic link to `jobs/by-name`. Dependencies are
+    // looked up by name in that directory. The new link would hide the previous job with the same file name.
+    apply_spec(txn, &mut job, spec, (text, &submitter.env))?;
+
+    // Users who may read the submitted file may also enter the job's directory, where they see the job's status.
+    create_dir(txn, &mut job, spec, spec.readers.dir_mode() | mode & 0o044 | (mode & 0o044) >> 2)?;
+    super::replace::inherit_messages(txn, &job, spec)?;
+    environment::store_umask(txn, &job, kos_types::JobOp::umask_in(mode));
+    add_name_link(txn, &job)?;
+
+    txn.tables.put(keys::job_active(id), Vec::new());
+    put(txn, job)
+}
+
+pub(super) fn new_job(id: JobId, file_name: &[u8], submitter: &Submitter, now: Time) -> Job {
+    Job {
         id,
         state: JobState::New,
         cancel: false,
         pause: false,
-        file_name: dropped.to_vec(),
+        file_name: file_name.to_vec(),
         name: Vec::new(),
         submitter: Submitter { env: Vec::new(), ..submitter.clone() },
         dir: Ino(0),
@@ -87,23 +106,26 @@ pub(super) fn create<T: MetadataRead>(
         reason: String::new(),
         node: String::new(),
         data: String::new(),
-        submitted: txn.now,
+        submitted: now,
         started: None,
         ended: None,
         usage: Usage::default(),
         failures: 0,
-        reserved_ids: numbers,
-    };
-    // Resolve the job's dependencies before adding its symbolic link to `jobs/by-name`. Dependencies are
-    // looked up by name in that directory. The new link would hide the previous job with the same file name.
-    apply_spec(txn, &mut job, spec, (text, &submitter.env))?;
+        reserved_ids: 0,
+    }
+}
 
+/// Creates a job's directory with the mode `row_mode`, and the stored files in it.
+pub(super) fn create_dir<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    job: &mut Job,
+    spec: &spec::Spec,
+    row_mode: u32,
+) -> Result<()> {
     let (file_mode, dir_mode) = (spec.readers.file_mode(), spec.readers.dir_mode());
-    // Users who may read the submitted file may also enter the job's directory, where they see the job's status.
-    let row_mode = dir_mode | mode & 0o044 | (mode & 0o044) >> 2;
-    let cred = Cred { uid: submitter.uid, gid: submitter.gid };
+    let cred = Cred { uid: job.submitter.uid, gid: job.submitter.gid };
     let new = |kind, mode| namespace::NewInode { kind, mode, umask: 0, cred, rdev: 0, target: &[] };
-    let name = id.0.to_string();
+    let name = job.id.0.to_string();
     job.dir = create_inode(txn, JOBS, name.as_bytes(), new(FileKind::Dir, row_mode))?.ino;
     for output in ["stdout", "stderr"] {
         create_inode(txn, job.dir, output.as_bytes(), new(FileKind::File, file_mode))?;
@@ -113,13 +135,7 @@ pub(super) fn create<T: MetadataRead>(
         txn.put_xattr(work.ino, kos_types::xattr::TYPE, memory_type.as_bytes());
     }
     create_inode(txn, job.dir, b"result", new(FileKind::Dir, dir_mode))?;
-    create_special_file(txn, &job, spec)?;
-    super::replace::inherit_messages(txn, &job, spec)?;
-    environment::store_umask(txn, &job, kos_types::JobOp::umask_in(mode));
-    add_name_link(txn, &job)?;
-
-    txn.tables.put(keys::job_active(id), Vec::new());
-    put(txn, job)
+    create_special_file(txn, job, spec)
 }
 
 /// Validates a specification against the current metadata, and stores it for `job`.
@@ -148,7 +164,7 @@ fn apply_spec<T: MetadataRead>(
     // one that runs.
     txn.tables.put(keys::job_text(job.id), text.into_owned());
     address::check_listen(&txn.tables, job, spec)?;
-    job.tasks = TaskCounts { total: spec.array.batches(), ..TaskCounts::default() };
+    job.tasks = TaskCounts { total: spec.tasks().batches(), ..TaskCounts::default() };
     Ok(())
 }
 
@@ -195,6 +211,7 @@ pub(super) fn resubmit<T: MetadataRead>(
     text: &[u8],
     env: &[u8],
 ) -> Result<Option<Job>> {
+    let text = &*spec::submission::marked(text);
     let spec = spec::parse(text)?;
     fetcher::refuse(&spec, "submit")?;
     let mut job = job(&txn.tables, id)?;

@@ -29,6 +29,12 @@ pub(crate) fn update<T: MetadataRead>(
             "a job that has started cannot get a new start time, and only root can give it more time",
         ));
     }
+    if job.tasks.started > 0 && new.has_element_jobs() != old.has_element_jobs() {
+        return Err(Error::new(
+            Kind::Invalid,
+            "an array that has started cannot change its number of machines",
+        ));
+    }
     if let Some(name) = new.name {
         job.name = name.into_bytes();
     }

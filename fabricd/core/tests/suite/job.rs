@@ -1,6 +1,6 @@
 //! Tests of the job lifecycle, and of the invariants of job records.
 
-use kos_core::job::plan::{ActiveAttempt, AttemptAction, GRACE_MS};
+use kos_core::job::plan::{ActiveAttempt, AttemptAction};
 use kos_core::job::spec;
 use kos_core::job::{active, all, job, of_dir, tasks, text};
 use kos_core::{MetadataRead, keys, read};
@@ -574,6 +574,7 @@ fn attempt_is_terminated_paused_or_checkpointed_when_due() {
         paused: false,
         is_preempted: false,
         terminate_sent_ms: None,
+        grace_ms: 700,
         spared_until_ms: 0,
         is_killed: false,
     };
@@ -583,10 +584,7 @@ fn attempt_is_terminated_paused_or_checkpointed_when_due() {
         (None, Some(AttemptAction::Terminate), Some(1100))
     );
     let asked = ActiveAttempt { terminate_sent_ms: Some(1100), ..new };
-    assert_eq!(
-        (step(asked, 1099 + GRACE_MS), step(asked, 1100 + GRACE_MS)),
-        (None, Some(AttemptAction::Kill))
-    );
+    assert_eq!((step(asked, 1099 + 700), step(asked, 1100 + 700)), (None, Some(AttemptAction::Kill)));
     assert_eq!(step(ActiveAttempt { is_killed: true, ..asked }, 99_999), None);
     assert_eq!(new.next_action(1000, None), Some(AttemptAction::Kill), "removed");
     let saves = ActiveAttempt { checkpoint_ms: Some(30), last_checkpoint_ms: 20, ..new };

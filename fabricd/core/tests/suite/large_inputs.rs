@@ -112,7 +112,7 @@ fn slurm_options_that_expand_are_bounded() {
     let why = refusal(filled("#!/bin/sh\n#SBATCH -o ", |_| "%x".into(), ""));
     assert!(why.starts_with("line 2: ") && why.contains("4096 bytes"), "{why}");
     let padded = filled(&format!("#!/bin/sh\n#SBATCH -a {}2%", "1,".repeat(90_000)), |_| "0".into(), "1");
-    let array = bounded(padded, |text| spec::parse(text.as_bytes())).expect("valid").array;
+    let array = bounded(padded, |text| spec::parse(text.as_bytes())).expect("valid").tasks();
     assert_eq!((array.count, array.at_once), (2, 1));
 }
 

@@ -126,7 +126,7 @@ fn oversized_job_is_split_across_fewest_machines() {
     run(&mut fs, JobOp::Ready(id)).expect("closed");
     let divided = run(&mut fs, JobOp::SetTaskCount(id, 3)).expect("divided");
     let spec = spec_of(&fs.tables, &divided).expect("a job");
-    assert_eq!((spec.cpus, spec.gang, spec.array.count), (Some(2), true, 3));
+    assert_eq!((spec.cpus, spec.gang, spec.tasks().count), (Some(2), true, 3));
     all_begin(&mut fs, id);
     assert!(ends(&mut fs, id, (1, 1), 1, EndCause::Exited).cancel, "one that fails ends all");
 }

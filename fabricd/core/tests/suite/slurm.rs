@@ -2,7 +2,7 @@
 //! exported environments, and accounting.
 
 use kos_core::job::{
-    UsageAccount, environment, job, monthly_usage, newest_public, spec, spec_warnings, task, text,
+    UsageAccount, elements, environment, job, monthly_usage, newest_public, spec, spec_warnings, task, text,
 };
 use kos_core::{MetadataRead, keys};
 use kos_types::{EndCause, JobId, JobOp, JobState, Kind, Result, Submitter, limits};
@@ -191,4 +191,19 @@ fn finished_attempts_are_accounted_by_month() {
         |max| monthly_usage(&fs.tables, max).expect("reads").into_iter().map(|(account, _)| account.month);
     assert!(months(9).count() == 2 && months(9).is_sorted_by(|later, earlier| later > earlier));
     assert_eq!(months(1).next(), months(9).next());
+}
+
+#[test]
+fn element_that_spans_machines_is_a_job_that_alone_is_charged() {
+    let mut fs = start();
+    let id = closed(&mut fs, "x", b"#!/bin/sh\n#SBATCH -N2 --array=5,7\n#KOS --retries=3\n");
+    let begin = JobOp::Start { id, task: 0, node: elements::OWN_JOB.into(), data: String::new() };
+    run(&mut fs, begin).expect("begins");
+    let element = job(&fs.tables, JobId(2)).expect("created");
+    assert_eq!((element.state, element.tasks.total), (JobState::Ready, 2));
+    assert_eq!(kos_core::job::spec_of(&fs.tables, &element).map(|spec| spec.retries), Ok(3));
+    fs.clock += 3600;
+    assert_eq!(end_task(&mut fs, id, (0, 1), 1, EndCause::Exited).map(|job| job.tasks.requeued), Ok(0));
+    assert!(monthly_usage(&fs.tables, 9).expect("reads").is_empty());
+    assert_eq!(closed(&mut fs, "y", PLAIN), JobId(4));
 }

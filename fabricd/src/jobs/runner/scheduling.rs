@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kos_core::job;
 use kos_core::job::plan::ActiveAttempt;
-use kos_core::job::sched::{CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState};
+use kos_core::job::sched::{CachedInput, NodeView, QueueOrder, SchedAction, SchedRequest, SchedState};
 use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare, Task};
 use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
@@ -53,12 +53,8 @@ impl RunnerState {
         Ok(())
     }
 
-    /// Calls the scheduler and carries out its decisions. Returns the time at which the scheduler must run
-    /// again, if any.
-    pub(super) fn schedule(&mut self) -> Result<Option<u64>> {
-        let now_ms = self.now_ms();
-        // Retries and requested start times refer to the wall clock, which the runner's clock does not follow backwards.
-        let wall_ms = millis(crate::committer::now());
+    /// Returns the workers' IDs, and the workers as the scheduler sees them.
+    fn node_views(&self) -> (Vec<u64>, Vec<NodeView>) {
         let (ids, mut nodes): (Vec<_>, Vec<_>) = self.workers().views().into_iter().unzip();
         self.describe_gpus(&ids, &mut nodes);
         for (id, node) in ids.iter().zip(&mut nodes) {
@@ -68,6 +64,17 @@ impl RunnerState {
             // An agent of the previous release would ignore these settings. It upgrades itself once it is idle.
             nodes.iter_mut().for_each(|node| node.draining |= !node.labels.iter().any(|label| label == SITE));
         }
+        (ids, nodes)
+    }
+
+    /// Calls the scheduler and carries out its decisions. Returns the time at which the scheduler must run
+    /// again, if any.
+    pub(super) fn schedule(&mut self) -> Result<Option<u64>> {
+        let now_ms = self.now_ms();
+        // Retries and requested start times refer to the wall clock, which the runner's clock does not follow backwards.
+        let wall_ms = millis(crate::committer::now());
+        let (ids, mut nodes) = self.node_views();
+        self.active.size_exclusive_jobs(&nodes);
         let mut tasks: Vec<ScheduledTask> = Vec::new();
         let (mut later, mut again_ms) = (BTreeMap::new(), None::<u64>);
         let cores: u32 = nodes.iter().map(|node| node.capacity.cpus).sum();
@@ -120,6 +127,13 @@ impl RunnerState {
             if let Some(until_ms) = at_ms.filter(|_| queued.is_empty() && entry.job.state == JobState::Ready)
             {
                 later.insert(job, (Arc::clone(&entry.request), Delay::until(&entry.job, until_ms)));
+            }
+            if let Some(delay) = self.active.delay(entry).filter(|_| !queued.is_empty()) {
+                later.insert(job, (Arc::clone(&entry.request), delay));
+                continue;
+            }
+            if entry.spec.has_element_jobs() {
+                continue;
             }
             if !queued.is_empty() && without_account.contains(&job) {
                 later.insert(job, (Arc::clone(&entry.request), Delay::Account));

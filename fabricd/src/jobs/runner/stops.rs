@@ -11,6 +11,9 @@ use super::{RunnerState, attempt, id, stop};
 /// The reason for the end of a task that must not be restarted.
 pub(super) const MACHINE_STOPPED: &str = "its machine was stopped";
 
+/// The longest time between SIGTERM and SIGKILL once the grace period of the stop is over.
+const EXIT_MS: u64 = 5000;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Moves,
@@ -57,6 +60,7 @@ impl RunnerState {
                 continue;
             }
             assigned.run.spared_until_ms = now_ms + left.as_millis() as u64;
+            assigned.run.grace_ms = assigned.run.grace_ms.min(EXIT_MS);
             if entry.spec.restart {
                 moves.push((
                     attempt,

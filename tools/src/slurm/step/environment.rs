@@ -13,6 +13,8 @@ use std::ffi::OsStr;
 /// The variables that list the GPUs which a program may use.
 pub(super) const GPU_LISTS: [&str; 2] = ["CUDA_VISIBLE_DEVICES", AMD_GPU_LIST];
 pub(super) const AMD_GPU_LIST: &str = "ROCR_VISIBLE_DEVICES";
+/// The step's GPUs. `srun` lists indexes into the job's GPUs, which each node replaces with its own device numbers.
+pub(super) const STEP_GPUS: &str = "SLURM_STEP_GPUS";
 
 /// The variable that names the defaults which a step has added.
 const DEFAULTS: &str = "KOS_STEP_DEFAULTS";
@@ -23,7 +25,7 @@ const LIMIT_PREFIX: &str = "SLURM_RLIMIT_";
 pub(crate) fn exported(items: &[&str], is_external: bool) -> Environment {
     let is_all = items.is_empty() || items.iter().any(|item| item.eq_ignore_ascii_case("ALL"));
     let is_wanted = |name: &str| match is_external {
-        _ if name == "SLURM_STEP_ID" => false,
+        _ if name == "SLURM_STEP_ID" || name == STEP_GPUS => false,
         _ if items.contains(&name) => true,
         true => is_all && is_exportable(name),
         false => is_all || is_job_variable(name) || GPU_LISTS.contains(&name),
@@ -131,6 +133,10 @@ pub(crate) fn node_variables(
     }
     if plan.request.gpus.is_some() {
         set("SLURM_GPUS_ON_NODE", &share.gpus.len());
+    }
+    let gpus = plan.request.gpus.map_or_else(|| (0..plan.job.gpus).collect(), |_| share.gpus.clone());
+    if !gpus.is_empty() {
+        set(STEP_GPUS, &gpus.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
     }
     variables
 }

@@ -50,7 +50,7 @@ pub(crate) struct NodeShare {
 /// A validated request, which fits into the job when no other step runs.
 #[derive(Debug)]
 pub(crate) struct StepPlan<'a> {
-    job: JobShape<'a>,
+    pub(crate) job: JobShape<'a>,
     pub(crate) request: &'a StepRequest,
     /// The nodes that the step may use. The nodes that it must use come first.
     candidates: Vec<usize>,
@@ -125,6 +125,15 @@ impl<'a> StepPlan<'a> {
         }
     }
 
+    /// Returns the job's GPUs that a task sees, or `None` for all. `local` is the task's index in `share`. If `bound` is
+    /// set, the tasks take turns at that many of the step's GPUs.
+    pub(crate) fn visible_gpus(&self, share: &NodeShare, local: u32, bound: Option<u32>) -> Option<Vec<u32>> {
+        let reserved = self.request.gpus.map(|_| share.gpus.clone());
+        let Some(count) = bound.map(|count| count.min(self.job.gpus) as usize) else { return reserved };
+        let all = reserved.unwrap_or_else(|| (0..self.job.gpus).collect());
+        Some(all.iter().copied().cycle().skip(local as usize * count).take(count.min(all.len())).collect())
+    }
+
     /// Chooses the step's nodes, cores and GPUs. `taken` lists the resources that other steps hold. Returns
     /// `None` if too few are free, so that the step has to wait.
     pub(crate) fn place(&self, taken: &[NodeShare]) -> Option<Vec<NodeShare>> {
@@ -184,6 +193,20 @@ mod tests {
         let found: Vec<_> = taken.iter().map(|share| (share.node, share.cores, share.gpus[0])).collect();
         assert_eq!(found, [(0, 2, 0), (0, 2, 1), (1, 2, 0), (1, 2, 1)]);
         assert_eq!(place(&StepRequest { required: vec!["a".into()], ..tasks(1) }, &taken[..2]), Ok(None));
+    }
+
+    #[test]
+    fn task_sees_the_gpus_that_it_is_bound_to() {
+        let hosts = ["a".to_owned()];
+        let job = JobShape { hosts: &hosts, cores: 4, gpus: 4, tasks: 2, cpus_per_task: 1 };
+        let second = |gpus, bound| {
+            let request = StepRequest { gpus, ..tasks(2) };
+            let plan = StepPlan::new(job, &request).expect("valid");
+            plan.visible_gpus(&plan.place(&[]).expect("room")[0], 1, bound)
+        };
+        let each = Some(GpuRequest::PerTask(1));
+        assert_eq!([second(each, Some(1)), second(each, None)], [Some(vec![1]), Some(vec![0, 1])]);
+        assert_eq!([second(None, Some(2)), second(None, None)], [Some(vec![2, 3]), None]);
     }
 
     #[test]

@@ -27,7 +27,7 @@ const TICKS_PER_WARNING: u64 = 20;
 /// that the job was suspended, which must not count towards the time limit.
 const TICK_MAX: Duration = Duration::from_secs(1);
 /// The time between SIGTERM and SIGKILL when `srun` ends a step.
-const GRACE_MS: u64 = 5000;
+const GRACE_MS: u64 = kos_core::job::plan::GRACE_SECS * 1000;
 /// How many times `srun` checks whether a node has accepted a step before it gives up. This takes about two
 /// minutes.
 const START_POLLS_MAX: u32 = 1700;

@@ -1,6 +1,6 @@
 //! Runs a step's tasks on this node: starts them, feeds them input, signals them and reports their output.
 
-use super::environment::{AMD_GPU_LIST, GPU_LISTS};
+use super::environment::{AMD_GPU_LIST, GPU_LISTS, STEP_GPUS};
 use super::messages::{CHUNK_BYTES, Control, Event, Input, Launch, Stream, TaskLaunch};
 use super::{spawn, terminal};
 use kos_types::lock;
@@ -131,6 +131,13 @@ fn command(launch: &Launch, task: &TaskLaunch) -> Command {
     let has_list = launch.environment.contains_key(OsStr::new(AMD_GPU_LIST));
     if let Some(own) = task.gpus.as_ref().filter(|_| is_amd && !has_list) {
         command.env(AMD_GPU_LIST, own.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
+    }
+    if let Some(indexes) = launch.environment.get(OsStr::new(STEP_GPUS))
+        && let Ok(of_job) = std::env::var("SLURM_JOB_GPUS")
+    {
+        let indexes = indexes.to_string_lossy();
+        let own = indexes.split(',').filter_map(|index| of_job.split(',').nth(index.parse().ok()?));
+        command.env(STEP_GPUS, own.collect::<Vec<_>>().join(","));
     }
     let has_terminal = matches!(task.input, Input::Terminal(_));
     let mut limits = Vec::new();

@@ -99,15 +99,15 @@ impl<'a> NodeAllocator<'a> {
             allocator.host_ports.extend(held.map(|port| ((port, node), 1)));
         }
         for item in items {
-            let need = item.request.need.exclusive().amount();
+            let need = |node: usize| item.request.need_on(&nodes[node]).exclusive().amount();
             match item.state {
                 SchedState::Queued => {}
                 SchedState::Running { node, .. } => {
-                    allocator.allocate(item.request, node, need);
+                    allocator.allocate(item.request, node, need(node));
                     allocator.count_tasks(item.request, node, 1);
                 }
                 SchedState::Frozen { node } => {
-                    allocator.allocate(item.request, node, need - need.cpus());
+                    allocator.allocate(item.request, node, need(node) - need(node).cpus());
                     allocator.count_tasks(item.request, node, 1);
                 }
             }
@@ -139,7 +139,7 @@ impl<'a> NodeAllocator<'a> {
 
     /// Allocates everything that a new task needs. If the task needs a fraction of a GPU, returns that GPU's ID.
     pub(super) fn start(&mut self, request: &'a SchedRequest, node: usize) -> Option<u32> {
-        self.allocate(request, node, request.need.exclusive().amount());
+        self.allocate(request, node, request.need_on(&self.nodes[node]).exclusive().amount());
         self.count_tasks(request, node, 1);
         if !request.need.shares_gpu() {
             return None;
@@ -156,7 +156,8 @@ impl<'a> NodeAllocator<'a> {
 
     /// Reverses [`Self::start`]. `shared_gpu` is the value that the call returned.
     pub(super) fn undo_start(&mut self, request: &'a SchedRequest, node: usize, shared_gpu: Option<u32>) {
-        let (mut released, shared) = (request.need.exclusive().amount(), &mut self.shared_gpus[node]);
+        let (mut released, shared) =
+            (request.need_on(&self.nodes[node]).exclusive().amount(), &mut self.shared_gpus[node]);
         if let Some(at) = shared.iter().position(|gpu| Some(gpu.id) == shared_gpu) {
             shared[at].used_milli -= request.need.gpu_milli;
             if shared[at].used_milli == 0 {
@@ -259,11 +260,8 @@ impl<'a> NodeAllocator<'a> {
             .iter()
             .map(|reservation| reservation.withheld_from(request, node, self.now_ms))
             .sum();
-        let need = if self.shared_gpu_for(request, node).is_some() {
-            request.need.exclusive()
-        } else {
-            request.need
-        };
+        let need = request.need_on(&self.nodes[node]);
+        let need = if self.shared_gpu_for(request, node).is_some() { need.exclusive() } else { need };
         need.amount() + ResourceVector([reserved, 0, 0, 0])
     }
 

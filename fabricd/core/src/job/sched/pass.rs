@@ -103,7 +103,7 @@ pub(super) fn run_pass<'a>(
         if let SchedState::Running { node, .. } = items[at].state {
             pass.positions[at] = position;
             pass.preemptible[node].push_back(at);
-            pass.reclaimable[node] += freed(items[at].request);
+            pass.reclaimable[node] += freed(items[at].request, &nodes[node]);
             if items[at].request.preempt == Preempt::Freeze {
                 pass.accounts.charge_cpus(items[at].request, -1);
             }
@@ -126,10 +126,10 @@ pub(super) fn run_pass<'a>(
 
 /// Returns the resources that preempting a task releases. A task that is merely suspended (`Freeze`) releases
 /// only its cores. A fraction of a GPU is not counted, because other tasks may still be using that GPU.
-fn freed(request: &SchedRequest) -> ResourceVector {
+fn freed(request: &SchedRequest, node: &NodeView) -> ResourceVector {
     match request.preempt {
-        Preempt::Freeze => request.need.amount().cpus(),
-        Preempt::Requeue | Preempt::Never => request.need.exclusive().amount(),
+        Preempt::Freeze => request.need_on(node).amount().cpus(),
+        Preempt::Requeue | Preempt::Never => request.need_on(node).exclusive().amount(),
     }
 }
 
@@ -166,14 +166,18 @@ impl SchedulingPass<'_> {
         }
         let request = self.items[at].request;
         self.preemptible[node].pop_front();
-        self.reclaimable[node] -= freed(request);
+        self.reclaimable[node] -= freed(request, &self.nodes[node]);
         if request.preempt != Preempt::Freeze {
             return;
         }
         if self.accounts.allows_resume(request) {
             self.accounts.charge_cpus(request, 1);
         } else {
-            self.allocator.allocate(request, node, ResourceVector::default() - freed(request));
+            self.allocator.allocate(
+                request,
+                node,
+                ResourceVector::default() - freed(request, &self.nodes[node]),
+            );
             self.decide(at, SchedAction::Freeze);
             self.unfit_shapes.clear();
         }
@@ -185,7 +189,7 @@ impl SchedulingPass<'_> {
             return;
         }
         let is_within_quota = self.accounts.allows_resume(request);
-        let cpus = request.need.amount().cpus();
+        let cpus = request.need_on(&self.nodes[node]).amount().cpus();
         if is_within_quota && cpus.fits(&(self.allocator.free[node] + self.reclaimable[node])) {
             self.preempt(node, cpus);
             self.allocator.allocate(request, node, cpus);
@@ -350,8 +354,12 @@ impl SchedulingPass<'_> {
         while !need.fits(&self.allocator.free[node]) {
             let Some(at) = self.preemptible[node].pop_back() else { return };
             let request = self.items[at].request;
-            self.reclaimable[node] -= freed(request);
-            self.allocator.allocate(request, node, ResourceVector::default() - freed(request));
+            self.reclaimable[node] -= freed(request, &self.nodes[node]);
+            self.allocator.allocate(
+                request,
+                node,
+                ResourceVector::default() - freed(request, &self.nodes[node]),
+            );
             if request.preempt == Preempt::Freeze {
                 self.decide(at, SchedAction::Freeze);
             } else {
@@ -381,8 +389,8 @@ impl SchedulingPass<'_> {
                 (SchedAction::Freeze | SchedAction::Requeue | SchedAction::Thaw, _) => continue,
             };
             self.frozen[victim_node] -= usize::from(act == SchedAction::Freeze);
-            self.allocator.allocate(request, victim_node, freed(request));
-            self.reclaimable[victim_node] += freed(request);
+            self.allocator.allocate(request, victim_node, freed(request, &self.nodes[victim_node]));
+            self.reclaimable[victim_node] += freed(request, &self.nodes[victim_node]);
             self.preemptible[victim_node].push_back(at);
             if act == SchedAction::Requeue {
                 self.allocator.count_tasks(request, victim_node, 1);

@@ -69,6 +69,16 @@ pub struct PlacementConstraints {
     /// True to spread the job's tasks evenly. Each new task then goes to the node with the fewest tasks of
     /// this job.
     pub scatter: bool,
+    /// True if each task takes all cores of its node.
+    pub takes_all_cores: bool,
+}
+
+impl SchedRequest {
+    /// Returns the resources that one task takes on a given node.
+    pub(super) fn need_on(&self, node: &NodeView) -> Resources {
+        let least = if self.constraints.takes_all_cores { node.capacity.cpus } else { 0 };
+        Resources { cpus: self.need.cpus.max(least), ..self.need }
+    }
 }
 
 /// An unfinished task, as input to a scheduling round.

@@ -28,7 +28,7 @@ pub struct Array {
 }
 
 impl Array {
-    /// The value for a job that is not an array: a single task.
+    /// A single task with the number 0.
     pub const ONE: Self = Self { first: 0, step: 1, count: 1, at_once: 1, batch: 1, listed: None };
 
     /// Returns the number of batches. A batch is a group of array elements that one process handles. The
@@ -66,8 +66,13 @@ impl Array {
     }
 }
 
+/// Parses the key `array`: a list of numbers and ranges, or else what [`parse`] accepts.
+pub(super) fn parse_key(value: &str) -> Result<Array, String> {
+    if value.contains(',') { parse_list(value) } else { parse(value) }
+}
+
 /// Parses `FIRST-LAST[:STEP][%AT_ONCE]`, or a plain count of tasks numbered from 0.
-pub(super) fn parse(value: &str) -> Result<Array, String> {
+fn parse(value: &str) -> Result<Array, String> {
     let (range, at_once) = value.split_once('%').map_or((value, None), |(range, n)| (range, Some(n)));
     let (range, step) = range.split_once(':').map_or((range, "1"), |(range, step)| (range, step));
     let number = |text: &str| digits(text).and_then(|number| u32::try_from(number).ok());

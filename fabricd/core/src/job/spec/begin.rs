@@ -1,4 +1,5 @@
-//! Slurm's `--begin`: the earliest time at which a job may start. All times are in UTC.
+//! Slurm's `--begin`, the earliest time at which a job may start, and `--deadline`. All times are in UTC; Slurm's
+//! commands convert local times before they store them.
 
 use alloc::format;
 use alloc::string::String;
@@ -36,9 +37,7 @@ impl Begin {
             ("noon", _) => Some(Self::TimeOfDay(DAY_SECS / 2)),
             _ => clock(text).map(Self::TimeOfDay).or_else(|| date(text).map(Self::At)),
         };
-        begin.ok_or_else(|| {
-            format!("{text}: expected a time in UTC, such as now+2hours, 16:00 or 2027-01-20T12:34")
-        })
+        begin.ok_or_else(|| format!("{text}: expected a time such as now+2hours, 16:00 or 2027-01-20T12:34"))
     }
 
     /// Returns the start time for a request that was made at `now`. Both are seconds since the Unix epoch.

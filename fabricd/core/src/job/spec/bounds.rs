@@ -6,6 +6,7 @@ use alloc::string::String;
 use kos_types::{Error, Kind, Result};
 
 use super::Spec;
+use crate::job::plan::GRACE_SECS_MAX;
 
 /// Linux's limits on a path, and on one argument or variable.
 const PATH_BYTES_MAX: usize = 4095;
@@ -50,7 +51,15 @@ pub(crate) fn check_bounds(spec: &Spec) -> Result<()> {
             ));
         }
     }
+    if spec.grace_secs > GRACE_SECS_MAX {
+        let why = format!("the grace period after SIGTERM can be at most {GRACE_SECS_MAX} seconds");
+        return Err(Error::new(Kind::Invalid, why));
+    }
     if let Some(slurm) = &spec.slurm {
+        if slurm.is_test {
+            return Err(Error::new(Kind::Invalid, "--test-only works only with sbatch: remove the option"));
+        }
+        check("a Slurm option", slurm.variables.iter().map(|(_, value)| value), ARGUMENT_BYTES_MAX / 2)?;
         check("chdir", &slurm.chdir, PATH_BYTES_MAX)?;
         for (key, label) in [
             ("partition", &slurm.partition),

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use kos_types::Sandbox;
 
 use super::error::{SpecError, combine, spec_error};
-use super::{Array, Spec, ranks};
+use super::{Spec, ranks};
 
 /// The keys that a job file sets, each with its line number.
 pub(super) type KeyLines = Vec<(String, usize)>;
@@ -63,7 +63,7 @@ pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecErro
             "--container-mounts cannot be used with `reads` or `writes`",
         ),
         (
-            spec.actor.is_some() && !(is_plain && spec.array == Array::ONE),
+            spec.actor.is_some() && !(is_plain && spec.array.is_none()),
             "actor",
             "an actor must be a single task that runs a native program: it cannot use `array`, `kernel` or WebAssembly",
         ),
@@ -79,7 +79,7 @@ pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecErro
             "set either a fraction in `gpus` or Slurm's GPU options, not both",
         ),
         (
-            spec.gang && spec.array.at_once < spec.array.batches(),
+            spec.gang && spec.array.as_ref().is_some_and(|array| array.at_once < array.batches()),
             "gang",
             "all tasks of a gang start together: remove %AT_ONCE from `array`, or remove `gang`",
         ),
@@ -98,6 +98,6 @@ pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecErro
     let broken =
         rules.into_iter().filter(|(is_broken, ..)| *is_broken).map(|(_, keys, why)| error(keys, why));
     combine(
-        broken.chain(ranks::finalize(spec).err().map(|e| error("ranks per_node per-node nodes N", e.step()))),
+        broken.chain(ranks::finalize(spec).err().map(|e| error("ranks per_node per-node nodes", e.step()))),
     )
 }

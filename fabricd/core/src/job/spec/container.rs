@@ -51,25 +51,19 @@ fn registry_address(value: &str) -> String {
 }
 
 impl Pyxis {
-    /// Sets an option that takes no value. Returns false if `key` is not such an option.
-    pub(super) fn set_flag(&mut self, key: &str) -> bool {
-        match key {
-            "container-mount-home" | "no-container-mount-home" => self.hides_home = key.starts_with("no-"),
-            // These describe what every job in an image does.
-            "no-container-remap-root" | "no-container-entrypoint" | "container-readonly" => {}
-            _ => return false,
-        }
-        true
-    }
-
     pub(super) fn set(
         &mut self,
         job_image: &mut Option<String>,
         key: &str,
         value: &str,
     ) -> Result<(), String> {
-        self.is_used = true;
         match key {
+            "container-mount-home" | "no-container-mount-home" => {
+                self.hides_home = key.starts_with("no-");
+                return Ok(());
+            }
+            // These describe what every job in an image does.
+            "no-container-remap-root" | "no-container-entrypoint" | "container-readonly" => return Ok(()),
             // A relative path is resolved in the submitter's directory when the job is loaded.
             "container-image" if value.starts_with(['/', '.']) => *job_image = Some(value.to_owned()),
             "container-image" => *job_image = Some(image(&registry_address(value))?),
@@ -82,6 +76,7 @@ impl Pyxis {
             }
             _ => self.mounts = value.split(',').map(mount).collect::<Result<_, _>>()?,
         }
+        self.is_used = true;
         Ok(())
     }
 }

@@ -57,6 +57,10 @@ pub struct Spec {
     pub stall_secs: Option<u64>,
     /// The limit on each task's run time.
     pub time_secs: Option<u64>,
+    /// How long a task may take to exit after SIGTERM.
+    pub grace_secs: u64,
+    /// True if `scontrol hold` keeps the job's tasks from starting.
+    pub is_held: bool,
     /// The earliest time at which the job may start.
     pub begin: Option<Begin>,
     /// The maximum number of CPU cores for each task. If unset, the scheduler allocates one core to each
@@ -72,8 +76,8 @@ pub struct Spec {
     pub priority: Option<u8>,
     /// The job's type. Each type can have its own quota.
     pub job_type: Option<String>,
-    /// The number and numbering of the job's tasks.
-    pub array: Array,
+    /// Set if the job consists of independent, numbered tasks. See also [`Self::tasks`].
+    pub array: Option<Array>,
     /// Start all tasks together, or none.
     pub gang: bool,
     /// Set if the job is one distributed program. Each task is then one process (rank) of that program.
@@ -178,8 +182,31 @@ impl Spec {
     /// job ID, because Slurm scripts use that ID in file names.
     #[must_use]
     pub fn task_id_count(&self) -> u32 {
-        let is_array = self.array != Array::ONE && self.ranks.is_none();
-        if self.slurm.is_some() && is_array { self.array.batches() } else { 0 }
+        self.array.as_ref().filter(|_| self.slurm.is_some()).map_or(0, Array::batches)
+    }
+
+    /// Returns the numbering of the job's tasks, whether they are the elements of an array, ranks or replicas.
+    #[must_use]
+    pub fn tasks(&self) -> Array {
+        match (&self.array, &self.ranks, &self.service) {
+            (Some(array), ..) => array.clone(),
+            (_, Some(ranks), _) => Array { count: ranks.count, at_once: u32::MAX, ..Array::ONE },
+            (.., Some(service)) => {
+                Array { count: service.instances, at_once: service.instances, ..Array::ONE }
+            }
+            (None, None, None) => Array::ONE,
+        }
+    }
+
+    /// Replaces the job's array. The key `batch` may already have been set.
+    pub(super) fn set_array(&mut self, array: Array) {
+        self.array = Some(Array { batch: self.array.as_ref().map_or(1, |earlier| earlier.batch), ..array });
+    }
+
+    /// Whether the job is an array whose elements span machines, and are therefore jobs of their own.
+    #[must_use]
+    pub fn has_element_jobs(&self) -> bool {
+        self.array.is_some() && self.slurm.as_ref().is_some_and(|slurm| slurm.nodes() > 1)
     }
 
     /// Returns the number of cores that the scheduler allocates to each task, if the job specifies one. For a
@@ -251,7 +278,7 @@ pub struct Kubernetes {
     /// The mount path of each `emptyDir` volume, with its size limit in bytes.
     pub empty_dirs: Vec<(String, Option<u64>)>,
     pub(crate) identity: Identity,
-    pub(super) namespace: Option<String>,
+    pub namespace: Option<String>,
 }
 
 /// The options of a distributed job.

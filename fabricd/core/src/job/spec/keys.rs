@@ -17,10 +17,11 @@ use super::kernel::{self, Device};
 use super::ranks::{PER_NODE_MAX, RANKS_MAX};
 use super::service;
 use super::tree::{SpecItem, SpecValue};
+use crate::job::plan::GRACE_SECS;
 use crate::job::sched::Preempt;
 
 /// The names of all keys, for error messages and for tools that build a job from command-line options.
-pub const KEYS: &str = "name, command, args, image, env, umask, readers, time, idle, stall, cpus, mem, fuel, gpus, bandwidth, priority, type, array, batch, gang, ranks, per_node, after, afterok, \
+pub const KEYS: &str = "name, command, args, image, env, umask, readers, time, grace, idle, stall, cpus, mem, fuel, gpus, bandwidth, priority, type, array, batch, gang, ranks, per_node, after, afterok, \
                                afternotok, retries, backoff, restart, checkpoint, preempt, on, with, apart, reads, writes, network, pids, sandbox, \
                                actor, replace, port, health, copies, listen, drain, health_timeout, startup, \
      output, error, callback, kernel, grid, threads, block, device, parts";
@@ -49,13 +50,15 @@ impl Default for Spec {
             idle_secs: None,
             stall_secs: None,
             time_secs: None,
+            grace_secs: GRACE_SECS,
+            is_held: false,
             cpus: None,
             mem_bytes: None,
             gpus: 0,
             gpu_share_milli: None,
             priority: None,
             job_type: None,
-            array: Array::ONE,
+            array: None,
             gang: false,
             ranks: None,
             per_node: None,
@@ -91,7 +94,7 @@ impl Default for Spec {
 pub(super) fn set_all(spec: &mut Spec, table: &[(String, SpecItem)]) -> Result<(), SpecError> {
     spec.kernel = kernel::parse(table)?;
     if let Some(kernel) = spec.kernel.as_ref().filter(|kernel| kernel.parts != Some(1)) {
-        spec.array = Array { count: kernel.parts.unwrap_or(1), at_once: u32::MAX, ..Array::ONE };
+        spec.array = Some(Array { count: kernel.parts.unwrap_or(1), at_once: u32::MAX, ..Array::ONE });
     }
     let others = table.iter().filter(|(key, _)| !kernel::KEYS.contains(&&**key));
     combine(others.filter_map(|(key, item)| set(spec, key, item).err()))?;
@@ -107,13 +110,13 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, SpecItem)]) -> Result<(
 /// Validates the use of the `batch` key. The job must be an array whose task numbers form a single range.
 /// `line` is the line number to report in errors.
 pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), SpecError> {
-    if spec.array.listed.is_some() {
+    if spec.tasks().listed.is_some() {
         return Err(spec_error(
             line,
             "`batch` needs an array with a single range: use array = \"FIRST-LAST\"",
         ));
     }
-    if spec.kernel.is_none() && (Array { batch: 1, ..spec.array.clone() }) != Array::ONE {
+    if spec.kernel.is_none() && (Array { batch: 1, ..spec.tasks() }) != Array::ONE {
         return Ok(());
     }
     Err(spec_error(line, "`batch` applies only to array jobs: add array = COUNT"))
@@ -135,6 +138,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
         },
         "env" => environment(spec, item)?,
         "time" => spec.time_secs = Some(units::seconds(item.as_word()?).map_err(invalid_value)?),
+        "grace" => spec.grace_secs = units::seconds(item.as_word()?).map_err(invalid_value)?,
         "umask" => spec.umask = Some(umask(item)?),
         "readers" => {
             spec.readers = match item.as_text()? {
@@ -156,11 +160,8 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
         // The cast is safe because the value is at most 10.
         "priority" => spec.priority = Some(item.as_number(1..=10)? as u8),
         "type" => spec.job_type = Some(name(item)?),
-        "array" => {
-            let array = array::parse(item.as_word()?).map_err(invalid_value)?;
-            spec.array = Array { batch: spec.array.batch, ..array };
-        }
-        "batch" => spec.array.batch = item.as_number(1..=limits::JOB_TASKS_MAX)?,
+        "array" => spec.set_array(array::parse_key(item.as_word()?).map_err(invalid_value)?),
+        "batch" => spec.array.get_or_insert(Array::ONE).batch = item.as_number(1..=limits::JOB_TASKS_MAX)?,
         "gang" => spec.gang = item.as_bool()?,
         "ranks" => spec.ranks = Some(Ranks { count: item.as_number(1..=RANKS_MAX)?, ..Ranks::default() }),
         "per_node" | "per-node" => spec.per_node = Some(item.as_number(1..=PER_NODE_MAX)?),

@@ -3,8 +3,9 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
-use super::error::SpecError;
+use super::error::{SpecError, spec_error};
 use super::fields::{Kubernetes, Spec};
 use super::pod::{Table, field, field_value, for_each_field, is_empty, volume_mounts, volumes};
 use super::tree::{SpecItem, SpecValue};
@@ -14,10 +15,9 @@ use super::{keys, quantity, ranks};
 const BACKOFF_LIMIT: u32 = 6;
 const CPUS_MAX: u64 = 4096;
 /// Pod fields that are accepted but ignored, because they only affect how Kubernetes starts and stops pods.
-const IGNORED_POD_FIELDS: [&str; 11] = [
+const IGNORED_POD_FIELDS: [&str; 10] = [
     "dnsPolicy",
     "schedulerName",
-    "terminationGracePeriodSeconds",
     "enableServiceLinks",
     "automountServiceAccountToken",
     "serviceAccount",
@@ -27,6 +27,29 @@ const IGNORED_POD_FIELDS: [&str; 11] = [
     "priorityClassName",
     "tolerations",
 ];
+
+/// Returns the one document of a YAML file that describes the job. A headless Service may stand beside a Kubernetes Job.
+/// It needs no translation, because it only gives the pods the names that `subdomain` gives them here.
+pub(super) fn job_document(documents: Vec<SpecItem>) -> Result<SpecItem, SpecError> {
+    fn text<'a>(item: &'a SpecItem, path: &[&str]) -> Option<&'a str> {
+        path.iter().try_fold(item, |item, key| field(item.as_table().ok()?, key))?.as_text().ok()
+    }
+    let has_job = documents.iter().any(|item| text(item, &["kind"]) == Some("Job"));
+    let (services, others): (Vec<_>, Vec<_>) =
+        documents.into_iter().partition(|item| has_job && text(item, &["kind"]) == Some("Service"));
+    if let Some(service) = services.iter().find(|item| text(item, &["spec", "clusterIP"]) != Some("None")) {
+        return Err(
+            service.error("only a headless Service is supported: set clusterIP: None, or remove the Service")
+        );
+    }
+    let mut others = others.into_iter();
+    match (others.next(), others.next()) {
+        (_, Some(second)) => {
+            Err(second.error("the file contains a second YAML document: use one file for each job"))
+        }
+        (first, None) => first.ok_or_else(|| spec_error(1, "the file contains no YAML document")),
+    }
+}
 
 pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), SpecError> {
     spec.retries = BACKOFF_LIMIT;
@@ -88,7 +111,9 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
     if let Some(count) = find("completions").or_else(|| find("parallelism")) {
         keys::set(spec, "array", count)?;
     }
-    spec.array.at_once = at_once.unwrap_or(1);
+    if let Some(array) = &mut spec.array {
+        array.at_once = at_once.unwrap_or(1);
+    }
     let is_indexed = find("completionMode").is_some_and(|mode| mode.as_text() == Ok("Indexed"));
     // Use the pod's `subdomain` field only if `completionMode` is `Indexed`. A subdomain gives each pod a
     // host name that contains the pod's index. In other modes, pods have no index.
@@ -107,6 +132,7 @@ fn pod(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
             "subdomain" => (),
             "restartPolicy" if matches!(item.as_text()?, "Never" | "OnFailure") => (),
             "activeDeadlineSeconds" => keys::set(spec, "time", item)?,
+            "terminationGracePeriodSeconds" => spec.grace_secs = item.as_number(0..=u32::MAX)?.into(),
             "nodeSelector" => {
                 for (label, value) in item.as_table()? {
                     spec.on.extend(node_label(label, value)?);
@@ -250,7 +276,6 @@ fn cpus(item: &SpecItem) -> Result<u32, SpecError> {
 #[cfg(test)]
 mod tests {
     use alloc::string::ToString;
-    use alloc::vec::Vec;
 
     use super::super::{Ranks, expand, parse};
     use super::*;
@@ -286,7 +311,7 @@ mod tests {
 
     #[test]
     fn task_count_follows_completions_and_parallelism() {
-        let array = |spec: &str| job(spec, "").map(|spec| (spec.array.count, spec.array.at_once));
+        let array = |spec: &str| job(spec, "").map(|spec| (spec.tasks().count, spec.tasks().at_once));
         assert_eq!(array(""), Ok((1, 1)));
         assert_eq!(array("  parallelism: 3\n"), Ok((3, 3)));
         assert_eq!(array("  completions: 5\n"), Ok((5, 1)));
@@ -300,7 +325,7 @@ mod tests {
             let text =
                 format!("apiVersion: batch/v1\nkind: Job\nspec:\n{spec}{CONTAINER}      subdomain: mesh\n");
             parse(text.as_bytes())
-                .map(|spec| (spec.ranks, spec.array.count, spec.gang))
+                .map(|spec| (spec.ranks.clone(), spec.tasks().count, spec.gang))
                 .map_err(|e| e.to_string())
         };
         let mesh = Ranks { count: 3, subdomain: Some("mesh".into()), ..Ranks::default() };
@@ -309,6 +334,18 @@ mod tests {
         assert_eq!(ranks("  completions: 3\n"), Ok((None, 3, false)));
         let refused = ranks(indexed).expect_err("one after the other");
         assert!(refused.contains("parallelism: 3"), "{refused}");
+    }
+
+    #[test]
+    fn headless_service_may_stand_beside_the_job() {
+        let job = format!(
+            "apiVersion: batch/v1\nkind: Job\nspec:\n{CONTAINER}      terminationGracePeriodSeconds: 120\n"
+        );
+        let beside = |other: &str| parse(format!("apiVersion: v1\n{other}\n---\n{job}---\n").as_bytes());
+        assert_eq!(beside("kind: Service\nspec: {clusterIP: None}").map(|spec| spec.grace_secs), Ok(120));
+        assert!(
+            beside("kind: Service\nspec: {type: NodePort}").is_err() && beside("kind: ConfigMap").is_err()
+        );
     }
 
     #[test]

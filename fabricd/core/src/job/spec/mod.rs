@@ -20,6 +20,7 @@ mod error;
 mod fetcher;
 mod fields;
 pub mod file_pattern;
+pub mod getopt;
 mod hostlist;
 mod kernel;
 mod keys;
@@ -34,7 +35,10 @@ mod script;
 mod service;
 mod slurm;
 mod slurm_fields;
-mod submission;
+pub mod slurm_options;
+mod slurm_stored;
+mod slurm_values;
+pub mod submission;
 mod summary;
 mod toml;
 mod tree;
@@ -59,12 +63,15 @@ pub use keys::KEYS;
 pub use placement::check_placement;
 pub use ranks::{RANKS_MAX, split_across_machines};
 pub use references::expand;
+pub use script::{header_options, header_words};
 pub use service::INSTANCES_MAX;
-pub use slurm::{SLURM_STEPS, time_limit_secs};
-pub use slurm_fields::{Export, Slurm, TimeLimitSignal};
+pub use slurm::SLURM_STEPS;
+pub use slurm_fields::{Element, Export, Slurm, TimeLimitSignal};
+pub use slurm_values::{bound_gpus, is_cyclic, time_limit_secs};
 pub use submission::Submission;
 pub use summary::{from_summary, summary};
-pub use update::{PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update};
+pub(super) use update::ELEMENT_NODES_FIELD;
+pub use update::{HOLD_UPDATE, PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update};
 
 use conflicts::KeyLines;
 use error::{SpecError, spec_error};
@@ -123,7 +130,7 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<KeyLines, Spec
             "the file is neither a script (#! in its first line) nor UTF-8 text: save it as UTF-8",
         )
     })?;
-    let tree = if is_yaml(text) { yaml::parse(text)? } else { toml::parse(text)? };
+    let tree = if is_yaml(text) { kubernetes::job_document(yaml::parse(text)?)? } else { toml::parse(text)? };
     let table = tree.as_table()?;
     spec.inherits_all = text.split_inclusive('\n').any(|line| line == INHERIT_MARK);
     if table.iter().any(|(key, _)| key == "apiVersion") {
@@ -160,5 +167,7 @@ fn is_yaml(text: &str) -> bool {
     })
 }
 
+#[cfg(test)]
+mod slurm_tests;
 #[cfg(test)]
 mod tests;

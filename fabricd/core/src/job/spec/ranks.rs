@@ -3,12 +3,13 @@
 
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use kos_types::{Error, Kind, Result, Sandbox};
 
 use super::array::Array;
 use super::fields::{PIDS_MAX, Ranks, Spec};
-use super::slurm_fields::Slurm;
+use super::slurm_fields::{Element, Slurm};
 use crate::job::sched::WHOLE_GPU;
 
 /// The maximum number of ranks (tasks) in a distributed job. The number is limited because each rank receives
@@ -23,27 +24,47 @@ pub(super) const PER_NODE_MAX: u32 = 256;
 pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     group_ranks(spec).map_err(|why| Error::new(Kind::Invalid, why))?;
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
-    if spec.ranks.is_none() && nodes > 1 {
-        spec.ranks = Some(Ranks { count: nodes, has_steps: true, ..Ranks::default() });
+    if spec.ranks.is_none() && nodes == 1 {
+        return Ok(());
     }
-    let Some(Ranks { count, has_steps, .. }) = spec.ranks else { return Ok(()) };
     let refused = |why| Err(Error::new(Kind::Invalid, why));
     if spec.kernel.is_some() || spec.is_wasm || spec.actor.is_some() || spec.sandbox == Some(Sandbox::Light) {
         return refused(
             "`ranks` needs a native program in the full sandbox or the host sandbox: it cannot be used with kernels, actors or WebAssembly",
         );
     }
-    if spec.array != Array::ONE && has_steps {
-        return refused("an array job cannot span several machines: set nodes=1");
+    match (&spec.array, &spec.ranks) {
+        (Some(_), Some(_)) => {
+            return refused(
+                "set either `ranks` or `array`, not both: ranks start and fail together, but array tasks are independent",
+            );
+        }
+        (Some(array), None) if spec.gang || array.batch > 1 => {
+            return refused("an array whose tasks span machines cannot have `gang` or `batch`");
+        }
+        (Some(_), None) => {
+            // The job of each element retries itself.
+            spec.retries = 0;
+            return Ok(());
+        }
+        (None, None) => spec.ranks = Some(Ranks { count: nodes, has_steps: true, ..Ranks::default() }),
+        (None, Some(_)) => {}
     }
-    if spec.array != Array::ONE {
-        return refused(
-            "set either `ranks` or `array`, not both: ranks start and fail together, but array tasks are independent",
-        );
-    }
-    spec.array = Array { count, at_once: u32::MAX, ..Array::ONE };
     (spec.gang, spec.network) = (true, true);
     Ok(())
+}
+
+/// Turns the specification of an array into that of one element. `words` are the array's ID and the element's index.
+/// What concerns the array as a whole is removed.
+pub(super) fn select_element(spec: &mut Spec, words: &str) -> Option<()> {
+    let (array_id, index) = words.split_once(' ')?;
+    let (array_id, index) = (array_id.parse().ok()?, index.parse().ok()?);
+    let array = spec.array.take().filter(|array| index < array.batches())?;
+    let slurm = spec.slurm.as_mut()?;
+    slurm.element = Some(Element { array_id, array, index });
+    (slurm.is_held, slurm.is_singleton, slurm.deadline) = (false, false, None);
+    (spec.after, slurm.after_start, spec.begin, spec.callback) = (Vec::new(), Vec::new(), None, None);
+    Some(())
 }
 
 /// Groups a distributed job's ranks (processes) into tasks of `per_node` ranks each, and gives each task the
@@ -72,10 +93,10 @@ fn group_ranks(spec: &mut Spec) -> core::result::Result<(), String> {
 }
 
 /// Splits a Slurm job across several machines, for use when the job is too large for one. `count` is the
-/// number of machines. Returns `None` if the job cannot be split that way.
+/// number of machines. Returns `None` if the job cannot be split that way. In an array, each element is split.
 #[must_use]
 pub fn split_across_machines(spec: &Spec, count: u32) -> Option<Spec> {
-    let slurm = spec.slurm.as_ref().filter(|_| spec.ranks.is_none() && spec.array == Array::ONE)?;
+    let slurm = spec.slurm.as_ref().filter(|_| spec.ranks.is_none())?;
     let mut spec = slurm.split_across_machines(spec, count)?;
     finalize(&mut spec).ok().map(|()| spec)
 }
@@ -83,13 +104,13 @@ pub fn split_across_machines(spec: &Spec, count: u32) -> Option<Spec> {
 /// Turns a Kubernetes Job with a `subdomain` into a distributed job, with one rank (task) per pod. The Job's
 /// `completions` and `parallelism` fields must already be stored in `spec`.
 pub(super) fn of_kubernetes(spec: &mut Spec, subdomain: &str) -> core::result::Result<(), String> {
-    let Array { count, at_once, .. } = spec.array;
+    let Array { count, at_once, .. } = spec.tasks();
     if at_once < count || count > RANKS_MAX {
         return Err(format!(
             "subdomain: all pods must run at the same time: set parallelism: {count} (the limit is {RANKS_MAX})"
         ));
     }
     spec.ranks = Some(Ranks { count, subdomain: Some(subdomain.into()), ..Ranks::default() });
-    spec.array = Array::ONE;
+    spec.array = None;
     Ok(())
 }

@@ -6,7 +6,6 @@ use core::net::SocketAddr;
 use kos_types::Sandbox;
 use kos_types::units;
 
-use super::array::Array;
 use super::error::{SpecError, spec_error};
 use super::fields::{Service, Spec};
 use super::tree::SpecItem;
@@ -59,21 +58,20 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
 /// per service instance. `line` is the line number to report in errors. It is the line of the first service
 /// option.
 pub(super) fn finalize(spec: &mut Spec, line: usize) -> Result<(), SpecError> {
-    let Some(Service { port, instances, listen, .. }) = spec.service else { return Ok(()) };
+    let Some(Service { port, listen, .. }) = spec.service else { return Ok(()) };
     let is_program = spec.kernel.is_none() && !spec.names_wasm() && spec.actor.is_none();
     let why = if port == 0 {
         "`health` and `copies` apply only to services, as do the other service keys: add the port \
          that the program listens on, such as port = 8000"
     } else if !is_program || spec.sandbox == Some(Sandbox::Light) {
         "`port` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly"
-    } else if spec.array != Array::ONE || spec.ranks.is_some() || spec.gang {
+    } else if spec.array.is_some() || spec.ranks.is_some() || spec.gang {
         "a service cannot have `array`, `ranks` or `gang`: use copies = COUNT to run several replicas"
     } else if spec.network && listen.is_some_and(|address| address.port() == port) {
         "with network = true, the program itself occupies `port` on its machine: use another port in `listen`"
     } else if spec.slurm.is_some() {
         "a service cannot use #SBATCH lines: write its options in #KOS lines"
     } else {
-        spec.array = Array { count: instances, at_once: instances, ..Array::ONE };
         // Never preempt a service by suspending it, because a suspended instance cannot respond to its
         // clients.
         if spec.preempt == Preempt::Freeze {

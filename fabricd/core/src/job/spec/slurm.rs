@@ -1,34 +1,27 @@
-//! Parses Slurm's `#SBATCH` options.
-//!
-//! Options that only concern Slurm's queues are accepted and ignored. Unsupported options that could change
-//! the job's result are rejected, and are all reported together.
+//! Applies a script's `#SBATCH` options to its specification. The table in `slurm_options` says which options exist, and
+//! which of them a job honours.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec::Vec;
 
-use kos_types::resource_limits;
 use kos_types::units::{self, digits};
+use kos_types::{limits, resource_limits};
 
+use super::array::{self, Array};
 use super::begin::Begin;
 use super::error::{SpecError, spec_error};
 use super::fields::{Checkpoint, Spec};
-use super::hostlist;
+use super::getopt::{self, Definition};
 use super::ranks::RANKS_MAX;
 use super::slurm_fields::{Export, Slurm, TimeLimitSignal};
+use super::slurm_options::{self, Command, Effect, Row};
+use super::slurm_values::{bound_gpus, bytes, is_cyclic, plain_names, time_limit_secs};
 use super::tree::SpecItem;
-use super::{array, keys};
+use super::{hostlist, keys, slurm_stored};
 
-/// The `#SBATCH` options that are accepted but ignored. There are two lists. The options in `IGNORED_OPTIONS`
-/// always take a value. The options in `IGNORED_FLAGS` take an optional value, which must be written as
-/// `--option=value`.
-const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority hint \
-     distribution m threads-per-core cores-per-socket sockets-per-node ntasks-per-core ntasks-per-socket mincpus mem-bind \
-     cpu-freq acctg-freq profile power switches time-min deadline delay-boot prefer kill-on-invalid-dep \
-     wait-all-nodes core-spec S thread-spec ";
-const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
-     verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
 /// The label of the nodes on which jobs can run `srun`. These nodes provide jobs with the `kos` executable,
 /// which implements that command.
@@ -41,180 +34,265 @@ const ARRAY_OPTIONS_MAX: u32 = 16;
 
 const SINGLETON: &str = "singleton";
 
-/// Applies the options of one `#SBATCH` line, written as `--key=value`, `--key value`, `-k value` or
-/// `-kvalue`. Errors are appended to `all`.
-pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<SpecError>) {
-    let mut slurm = spec.slurm.take().unwrap_or_default();
-    let mut words = words.iter().map(String::as_str).peekable();
-    while let Some(word) = words.next() {
-        let (key, value) = match word.strip_prefix("--") {
-            Some(long) => long.split_once('=').map_or((long, None), |(key, value)| (key, Some(value))),
-            None => match word.strip_prefix('-').and_then(|short| short.split_at_checked(1)) {
-                Some((key, "")) => (key, None),
-                Some((key, value)) => (key, Some(value)),
-                None => {
-                    all.push(spec_error(line, format!("{word:?}: an option must start with a dash")));
-                    continue;
-                }
-            },
+/// An option in a script's header.
+pub(super) struct Directive {
+    line: usize,
+    row: Row,
+    pub(super) value: Option<String>,
+}
+
+impl Directive {
+    pub(super) const fn name(&self) -> &'static str {
+        self.row.definition.name
+    }
+}
+
+/// Parses and applies the `#SBATCH` lines of one script.
+pub(super) struct Header {
+    rows: Vec<Row>,
+    known: Vec<Definition<'static>>,
+    /// True if the options have the meaning that `slurm_stored` describes.
+    has_old_meaning: bool,
+}
+
+impl Header {
+    pub(super) fn new(has_old_meaning: bool) -> Self {
+        let rows = Command::Sbatch.options();
+        Self { known: rows.iter().map(|row| row.definition).collect(), rows, has_old_meaning }
+    }
+
+    pub(super) fn parse(&self, line: usize, words: &[String]) -> Result<Vec<Directive>, SpecError> {
+        let parse = |words: &[String]| match getopt::parse(&self.known, words, true)? {
+            (options, rest) if rest.is_empty() => Ok(options),
+            (_, rest) => Err(format!("{:?}: an option must start with a dash", rest[0])),
         };
-        let is_in = |list: &str| list.contains(&format!(" {key} "));
-        if key == "requeue" || key == "no-requeue" {
-            spec.restart = key == "requeue";
-            continue;
-        }
-        if matches!((key, value), ("hold" | "H", None)) {
-            slurm.is_held = true;
-            continue;
-        }
-        if value.is_none() && slurm.container.set_flag(key) {
-            continue;
-        }
-        let value = value.or_else(|| {
-            (key == "propagate" && words.peek().is_none_or(|next| next.starts_with('-'))).then_some("ALL")
-        });
-        if is_in(IGNORED_FLAGS) {
-            slurm.ignored.push(key.to_owned());
-            continue;
-        }
-        let Some(value) = value.or_else(|| words.next_if(|next| !next.starts_with("--"))) else {
-            all.push(spec_error(
-                line,
-                format!("{word} needs a value or is not supported: add a value, or remove the option"),
-            ));
-            continue;
+        let options = match parse(words) {
+            Err(_) if self.has_old_meaning => parse(&slurm_stored::respell(&self.known, words)),
+            options => options,
         };
-        if is_in(IGNORED_OPTIONS) {
-            let label = Some(value.replace(char::is_control, "?"));
-            match key {
-                "partition" | "p" => slurm.partition = label,
-                "account" | "A" => slurm.account = label,
-                "qos" | "q" => slurm.qos = label,
-                _ => {}
-            }
-            slurm.ignored.push(key.to_owned());
-        } else if let Err(refused) = slurm.set(spec, line, (key, value)) {
-            all.push(refused);
+        let options = options.map_err(|why| spec_error(line, why))?.into_iter();
+        Ok(options.map(|(option, value)| Directive { line, row: self.rows[option].clone(), value }).collect())
+    }
+
+    /// Removes each option that a later one replaces. `lines` are the options of each line, the last line first.
+    pub(super) fn drop_replaced<'a>(&self, lines: impl Iterator<Item = &'a mut Vec<Directive>>) {
+        let mut seen = BTreeSet::new();
+        for options in lines.filter(|_| !self.has_old_meaning) {
+            options.reverse();
+            options.retain(|option| seen.insert(slurm_options::setting(option.name())));
+            options.reverse();
         }
     }
-    spec.slurm = Some(slurm);
+
+    pub(super) fn apply(&self, spec: &mut Spec, option: &Directive) -> Result<(), SpecError> {
+        let mut slurm = spec.slurm.take().unwrap_or_default();
+        let result = self.apply_to(&mut slurm, spec, option);
+        spec.slurm = Some(slurm);
+        result
+    }
+
+    fn apply_to(&self, slurm: &mut Slurm, spec: &mut Spec, option: &Directive) -> Result<(), SpecError> {
+        let (name, line, value) = (option.name(), option.line, option.value.as_deref());
+        match option.row.effect {
+            Effect::Refused => return Err(spec_error(line, slurm_options::refusal(name))),
+            Effect::Own if matches!(name, "help" | "usage" | "version" | "wrap") => {
+                return Err(spec_error(line, format!("{name}: this option works only on the command line")));
+            }
+            Effect::Own => slurm.is_test |= name == "test-only",
+            Effect::Inert => slurm.ignored.push(name),
+            _ if self.has_old_meaning && slurm_stored::IGNORED.contains(&name) => slurm.ignored.push(name),
+            Effect::Job | Effect::Both => slurm.set(spec, line, (name, value.unwrap_or_default()))?,
+        }
+        if self.has_old_meaning {
+            spec.array.take_if(|array| name == "array" && *array == Array::ONE);
+        } else if let Some(variable) = option.row.job_variable().filter(|_| value != Some("")) {
+            slurm.variables.push((variable, value.unwrap_or("1").to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Completes and checks what depends on several options. Call this after all options are applied.
+    pub(super) fn finish(&self, spec: &mut Spec) -> Result<(), SpecError> {
+        let Some(mut slurm) = spec.slurm.take() else { return Ok(()) };
+        let line = slurm.size_line;
+        let error = |why: String| Err(spec_error(line, why));
+        if slurm.exceeds_tasks_per_node() && !self.has_old_meaning {
+            let (tasks, each) = (slurm.ntasks(), slurm.per_node.unwrap_or(1));
+            let (nodes, max) = (tasks.div_ceil(each), slurm.nodes_max);
+            if nodes > max {
+                return error(format!(
+                    "{tasks} tasks with --ntasks-per-node={each} need {nodes} machines, but the job may use only {max}"
+                ));
+            }
+            slurm.nodes = Some(nodes);
+            slurm.set_node_resources(spec);
+        }
+        if spec.gpus == 0 && (slurm.cpus_per_gpu > 0 || slurm.mem_per_gpu.is_some()) {
+            return error("--cpus-per-gpu and --mem-per-gpu need GPUs: add --gpus".into());
+        }
+        if let Some(cpus) = spec.cpus.filter(|&cpus| cpus > CPUS_MAX) {
+            return error(format!(
+                "the job needs {cpus} cores on each machine, but the limit is {CPUS_MAX}: raise --nodes"
+            ));
+        }
+        spec.slurm = Some(slurm);
+        schedule_signal(spec);
+        Ok(())
+    }
 }
 
 impl Slurm {
+    /// Sets an option that jobs honour. An option without a value has an empty `value`.
     fn set(&mut self, spec: &mut Spec, line: usize, (key, value): (&str, &str)) -> Result<(), SpecError> {
         let item = SpecItem::text(line, value);
         let no = |why: &str| Err(spec_error(line, format!("{key}={value}: {why}")));
         let error = |why: String| spec_error(line, format!("{key}={why}"));
+        let label = || Some(value.replace(char::is_control, "?"));
         match key {
-            "job-name" | "J" => keys::set(spec, "name", &item)?,
-            "time" | "t" => spec.time_secs = time_limit_secs(value).map_err(error)?,
-            "begin" | "b" => spec.begin = Some(Begin::parse(value).map_err(error)?),
-            "nodelist" | "w" if plain_names(value).is_some_and(|names| names.eq([value])) => {
-                spec.on.push(format!("host={value}"))
-            }
-            "nodelist" | "w" => {
-                return no("only a single host name is supported; select several nodes with --constraint");
-            }
-            "mem" if digits(value) == Some(0) => spec.mem_bytes = None,
-            "mem" => spec.mem_bytes = Some(bytes(value).map_err(error)?),
+            "job-name" => keys::set(spec, "name", &item)?,
+            "time" => spec.time_secs = time_limit_secs(value).map_err(error)?,
+            "begin" => spec.begin = Some(Begin::parse(value).map_err(error)?),
+            "deadline" => self.deadline = Some(Begin::parse(value).map_err(error)?),
+            "requeue" | "no-requeue" => spec.restart = key == "requeue",
+            "hold" => self.is_held = true,
+            "partition" => self.partition = label(),
+            "account" => self.account = label(),
+            "qos" => self.qos = label(),
+            "exclusive" if matches!(value, "" | "exclusive" | "user" | "mcs") => self.is_exclusive = true,
+            "exclusive" => return no("expected no value, user or mcs"),
+            "distribution" => is_cyclic(value).map(drop).map_err(error)?,
+            "gpu-bind" => bound_gpus(value).map(drop).map_err(error)?,
             "tmp" if digits(value) == Some(0) => self.tmp_bytes = 0,
             "tmp" => self.tmp_bytes = bytes(value).map_err(error)?,
             "propagate" => {
                 resource_limits::selected(Some(value)).map_err(error)?;
                 self.propagate = Some(value.to_owned());
             }
-            "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(error)?),
-            "cpus-per-task" | "c" => self.cpus_per_task = item.as_number(1..=CPUS_MAX)?,
-            "ntasks" | "n" => self.ntasks = Some(item.as_number(1..=CPUS_MAX)?),
-            "ntasks-per-node" | "tasks-per-node" => self.per_node = Some(item.as_number(1..=CPUS_MAX)?),
-            // For a range `MIN-MAX`, use the minimum: asking for more nodes would only lengthen the wait.
-            "nodes" | "N" => {
-                let least = value.split('-').next().unwrap_or_default();
-                self.nodes = Some(SpecItem::text(line, least).as_number(1..=RANKS_MAX)?);
-            }
-            "gres" => match value.strip_prefix("gpu") {
-                Some("") => spec.gpus = 1,
-                Some(of) if of.starts_with(':') => spec.gpus = self.gpus_of(&of[1..], line)?,
-                _ => return no("the only supported generic resource is gpu, such as gres=gpu:1"),
-            },
-            "gpus" | "G" => self.gpus = Some(self.gpus_of(value, line)?),
-            "gpus-per-node" => spec.gpus = self.gpus_of(value, line)?,
-            "gpus-per-task" => self.gpus_per_task = self.gpus_of(value, line)?,
-            "array" | "a" => {
+            "array" => {
                 self.array_options += 1;
                 if self.array_options > ARRAY_OPTIONS_MAX {
                     return no(&format!("a script can set this option at most {ARRAY_OPTIONS_MAX} times"));
                 }
-                let array = array::parse_list(value).map_err(error)?;
-                spec.array = array::Array { batch: spec.array.batch, ..array };
+                spec.set_array(array::parse_list(value).map_err(error)?);
             }
-            "dependency" | "d" => {
-                self.is_singleton |= value.split(',').any(|one| one == SINGLETON);
-                dependency(spec, line, value)?;
+            "dependency" => {
+                value.split_terminator(',').try_for_each(|one| self.add_dependency(spec, line, one))?
             }
-            "constraint" | "C" => match plain_names(value) {
-                Some(labels) => spec.on.extend(labels.map(str::to_owned)),
-                None => {
-                    return no("expected node labels joined by &; alternatives and counts are not supported");
-                }
-            },
-            "exclude" | "x" => {
-                let nodes = hostlist::expand_at_most(value, EXCLUDED_MAX.saturating_sub(spec.on.len() / 2));
-                let Some(nodes) =
-                    nodes.ok().filter(|nodes| nodes.iter().all(|node| plain_names(node).is_some()))
-                else {
-                    return no(&format!("expected at most {EXCLUDED_MAX} node names, such as a,gpu[1-3]"));
-                };
-                spec.on
-                    .extend(nodes.iter().flat_map(|node| [format!("!node={node}"), format!("!host={node}")]));
+            "nodelist" | "constraint" | "exclude" => {
+                select_nodes(spec, key, value).or_else(|why| no(&why))?
             }
-            "output" | "o" => keys::set(spec, "output", &item)?,
-            "error" | "e" => keys::set(spec, "error", &item)?,
+            "output" | "error" => keys::set(spec, key, &item)?,
             "open-mode" if matches!(value, "append" | "truncate") => self.appends = value == "append",
-            "chdir" | "D" => self.chdir = Some(item.as_text()?.to_owned()),
-            "container-image" | "container-mounts" | "container-workdir" | "container-name"
-            | "container-env" => self.container.set(&mut spec.image, key, item.as_text()?).map_err(error)?,
+            "open-mode" => return no("expected append or truncate"),
+            "chdir" => self.chdir = Some(item.as_text()?.to_owned()),
             "export" => self.export = export(spec, line, value)?,
             "signal" => self.signal = Some(warning(&item, value)?),
-            _ => {
-                return Err(spec_error(
-                    line,
-                    format!(
-                        "{key}: this option is not supported, and ignoring it could change the result: \
-                         remove it (see docs/guides/slurm.md)"
-                    ),
-                ));
+            _ if key.contains("container-") => {
+                self.container.set(&mut spec.image, key, item.as_text()?).map_err(error)?;
             }
-        }
-        let redistributes = matches!(key, "nodes" | "N") && self.cores_line.is_some();
-        if redistributes
-            || matches!(key, "cpus-per-task" | "c" | "ntasks" | "n" | "ntasks-per-node" | "tasks-per-node")
-        {
-            spec.cpus = Some(self.tasks_per_node().saturating_mul(self.cpus_per_task));
-            self.cores_line = Some(line);
+            _ => self.set_size(spec, key, &item)?,
         }
         self.set_node_resources(spec);
         Ok(())
     }
 
+    /// Sets an option that requests machines, cores, memory or GPUs.
+    fn set_size(&mut self, spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), SpecError> {
+        let (value, line) = (item.as_text()?, item.line);
+        let bytes = || bytes(value).map_err(|why| item.error(format!("{key}={why}")));
+        match key {
+            "mem" if digits(value) == Some(0) => spec.mem_bytes = None,
+            "mem" => spec.mem_bytes = Some(bytes()?),
+            "mem-per-cpu" => self.mem_per_cpu = Some(bytes()?),
+            "mem-per-gpu" => self.mem_per_gpu = Some(bytes()?),
+            "cpus-per-task" => self.cpus_per_task = item.as_number(1..=CPUS_MAX)?,
+            "cpus-per-gpu" => self.cpus_per_gpu = item.as_number(1..=CPUS_MAX)?,
+            "mincpus" => self.cpus_min = item.as_number(1..=CPUS_MAX)?,
+            "overcommit" => self.overcommits = true,
+            "ntasks" => self.ntasks = Some(item.as_number(1..=CPUS_MAX)?),
+            "ntasks-per-node" | "tasks-per-node" => self.per_node = Some(item.as_number(1..=CPUS_MAX)?),
+            // For a range `MIN-MAX`, use the minimum: asking for more nodes would only lengthen the wait.
+            "nodes" => {
+                let (least, most) = value.split_once('-').unwrap_or((value, value));
+                self.nodes = Some(SpecItem::text(line, least).as_number(1..=RANKS_MAX)?);
+                self.nodes_max = most.parse().map_or(RANKS_MAX, |most: u32| most.min(RANKS_MAX));
+            }
+            "gres" => match value.strip_prefix("gpu") {
+                Some("") => spec.gpus = 1,
+                Some(of) if of.starts_with(':') => spec.gpus = self.gpus_of(&of[1..], line)?,
+                _ if value.is_empty() || value.eq_ignore_ascii_case("none") => spec.gpus = 0,
+                _ => {
+                    let why = "the only supported generic resource is gpu, such as gres=gpu:1";
+                    return Err(item.error(format!("{key}={value}: {why}")));
+                }
+            },
+            "gpus" => self.gpus = Some(self.gpus_of(value, line)?),
+            "gpus-per-node" => spec.gpus = self.gpus_of(value, line)?,
+            "gpus-per-task" => self.gpus_per_task = self.gpus_of(value, line)?,
+            _ => return Err(item.error(slurm_options::refusal(key))),
+        }
+        let counts_cores = key.contains("cpus") || key.contains("tasks");
+        if counts_cores || self.counts_cores && matches!(key, "nodes" | "overcommit") {
+            (spec.cpus, self.counts_cores) = (Some(self.cores_per_node(spec.gpus)), true);
+        }
+        self.size_line = line;
+        Ok(())
+    }
+
+    fn cores_per_node(&self, gpus: u32) -> u32 {
+        let tasks = if self.overcommits { 1 } else { self.tasks_per_node() };
+        tasks
+            .saturating_mul(self.cpus_per_task)
+            .max(gpus.saturating_mul(self.cpus_per_gpu))
+            .max(self.cpus_min)
+    }
+
     /// Computes the cores, memory and GPUs needed on each machine, and stores them in `spec`.
     fn set_node_resources(&self, spec: &mut Spec) {
-        let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
-        // If the job spans several machines, set its core limit to the cores needed per machine. If the job
-        // has no core limit, leave the limit unset so that the job can use idle cores. This is the case when
-        // the script sets neither a task count nor a core count.
-        if self.nodes() > 1 && spec.cpus.is_some() {
-            spec.cpus = Some(cpus);
-        }
-        if let Some(bytes) = self.mem_per_cpu {
-            spec.mem_bytes = Some(bytes.saturating_mul(cpus.into()));
-        }
         if self.gpus_per_task > 0 {
             spec.gpus = self.gpus_per_task.saturating_mul(self.tasks_per_node());
         }
         if let Some(gpus) = self.gpus {
             spec.gpus = gpus.div_ceil(self.nodes());
         }
+        let cpus = self.cores_per_node(spec.gpus);
+        // A job that sets neither a task count nor a core count has no core limit, so that it can use idle cores.
+        if (self.nodes() > 1 || self.cpus_per_gpu > 0) && spec.cpus.is_some() {
+            spec.cpus = Some(cpus);
+        }
+        if let Some(bytes) = self.mem_per_cpu {
+            spec.mem_bytes = Some(bytes.saturating_mul(cpus.into()));
+        }
+        if let Some(bytes) = self.mem_per_gpu {
+            spec.mem_bytes = Some(bytes.saturating_mul(spec.gpus.into()));
+        }
+    }
+
+    /// Adds one item of `--dependency`, such as `afterok:3:4`.
+    fn add_dependency(&mut self, spec: &mut Spec, line: usize, item: &str) -> Result<(), SpecError> {
+        let wrong = || {
+            let kinds = "a job ID, singleton, after, afterany, afterok or afternotok, such as afterok:12";
+            spec_error(line, format!("{item}: expected {kinds}"))
+        };
+        let mut parts = item.split(':');
+        let key = match parts.next().unwrap_or_default() {
+            _ if item == SINGLETON => {
+                self.is_singleton = true;
+                return Ok(());
+            }
+            "after" => {
+                for job in parts {
+                    let has_room = self.after_start.len() < limits::JOB_AFTER_MAX;
+                    self.after_start.push(digits(job).filter(|_| has_room).ok_or_else(wrong)?);
+                }
+                return Ok(());
+            }
+            "afterany" => "after",
+            key @ ("afterok" | "afternotok") => key,
+            _ if digits(item).is_some() => return keys::set(spec, "after", &SpecItem::text(line, item)),
+            _ => return Err(wrong()),
+        };
+        parts.try_for_each(|job| keys::set(spec, key, &SpecItem::text(line, job)))
     }
 
     /// Splits the job across several machines, and returns a specification with the resources per machine.
@@ -225,10 +303,15 @@ impl Slurm {
     pub(super) fn split_across_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
         let is_open = self.nodes.is_none() && self.ntasks.is_some() && (2..=self.ntasks()).contains(&count);
         let mut spec = is_open.then(|| spec.clone())?;
-        let slurm = Self { nodes: Some(count), ..self.clone() };
-        slurm.set_node_resources(&mut spec);
-        spec.slurm = Some(slurm);
+        self.clone().set_nodes(&mut spec, count);
         Some(spec)
+    }
+
+    /// Makes these the options of `spec`, with another number of machines.
+    pub(super) fn set_nodes(mut self, spec: &mut Spec, count: u32) {
+        self.nodes = Some(count);
+        self.set_node_resources(spec);
+        spec.slurm = Some(self);
     }
 
     /// Parses a GPU count written as `N` or `TYPE:N`. Stores the type, and returns the count.
@@ -242,23 +325,30 @@ impl Slurm {
     }
 }
 
-/// Checks that the job does not ask for too many cores per machine. Call this after all lines are parsed,
-/// because a later option can spread the tasks over more machines.
-pub(super) fn check_cores(spec: &Spec) -> Result<(), SpecError> {
-    match spec.slurm.as_ref().and_then(|slurm| slurm.cores_line).zip(spec.cpus) {
-        Some((line, cpus)) if cpus > CPUS_MAX => Err(spec_error(
-            line,
-            format!("the job needs {cpus} cores on each machine, but the limit is {CPUS_MAX}: raise --nodes"),
-        )),
-        _ => Ok(()),
+/// Translates `--nodelist`, `--constraint` or `--exclude` to labels.
+fn select_nodes(spec: &mut Spec, key: &str, value: &str) -> Result<(), String> {
+    match key {
+        _ if value.is_empty() => {}
+        "nodelist" if plain_names(value).is_some_and(|names| names.eq([value])) => {
+            spec.on.push(format!("host={value}"));
+        }
+        "nodelist" => {
+            return Err("only a single host name is supported; select several nodes with --constraint".into());
+        }
+        "constraint" => {
+            let labels = plain_names(value)
+                .ok_or("expected node labels joined by &; alternatives and counts are not supported")?;
+            spec.on.extend(labels.map(str::to_owned));
+        }
+        _ => {
+            let nodes = hostlist::expand_at_most(value, EXCLUDED_MAX.saturating_sub(spec.on.len() / 2))
+                .ok()
+                .filter(|nodes| nodes.iter().all(|node| plain_names(node).is_some()))
+                .ok_or_else(|| format!("expected at most {EXCLUDED_MAX} node names, such as a,gpu[1-3]"))?;
+            spec.on.extend(nodes.iter().flat_map(|node| [format!("!node={node}"), format!("!host={node}")]));
+        }
     }
-}
-
-/// Splits a list of names at `,` and `&`. Slurm allows further operators in such lists, such as `|`. Returns
-/// `None` if the list uses any of those.
-fn plain_names(list: &str) -> Option<impl Iterator<Item = &str>> {
-    let is_plain = list.chars().all(|c| c.is_alphanumeric() || "-_.=,&".contains(c));
-    is_plain.then(|| list.split([',', '&']).filter(|name| !name.is_empty()))
+    Ok(())
 }
 
 /// Parses `--signal=[B:]SIGNAL[@SECONDS]`. With `B:`, the signal goes to the batch script. `SECONDS` is how
@@ -298,205 +388,4 @@ fn export(spec: &mut Spec, line: usize, value: &str) -> Result<Export, SpecError
         true => Export::Nothing,
         false => Export::Named(names),
     })
-}
-
-fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), SpecError> {
-    value.split(',').filter(|one| *one != SINGLETON).try_for_each(|one| {
-        let mut parts = one.split(':');
-        let how = match parts.next() {
-            Some("afterany") => "after",
-            Some(how @ ("afterok" | "afternotok")) => how,
-            _ => {
-                return Err(spec_error(
-                    line,
-                    format!("{one}: expected singleton, afterany, afterok or afternotok, such as afterok:12"),
-                ));
-            }
-        };
-        parts.try_for_each(|job| keys::set(spec, how, &SpecItem::text(line, job)))
-    })
-}
-
-/// Parses a time limit: `MINUTES`, `MINUTES:SECONDS`, `HH:MM:SS`, `DAYS-HH`, `DAYS-HH:MM` or `DAYS-HH:MM:SS`.
-/// Returns `None` for an unlimited time.
-///
-/// # Errors
-/// Returns a message that quotes the invalid value and lists the accepted forms.
-pub fn time_limit_secs(value: &str) -> Result<Option<u64>, String> {
-    if matches!(value, "0" | "UNLIMITED" | "INFINITE") {
-        return Ok(None);
-    }
-    let (days, clock) = value.split_once('-').map_or((None, value), |(days, clock)| (Some(days), clock));
-    let parts: Option<Vec<u64>> = clock.split(':').map(digits).collect();
-    let secs = match (days, parts.as_deref()) {
-        (None, Some(&[m])) => m.checked_mul(60),
-        (None, Some(&[m, s])) => m.checked_mul(60).and_then(|secs| secs.checked_add(s)),
-        (None, Some(&[_, _, _])) => units::seconds(value).ok(),
-        (None, None) if value.ends_with(char::is_alphabetic) => units::seconds(value).ok(),
-        (Some(days), Some(&[h, ref rest @ ..])) if rest.len() < 3 => {
-            let of = |at: usize| rest.get(at).copied().unwrap_or(0);
-            let units = [(digits(days), 86_400), (Some(h), 3600), (Some(of(0)), 60), (Some(of(1)), 1)];
-            units.into_iter().try_fold(0_u64, |sum, (count, secs)| sum.checked_add(count?.checked_mul(secs)?))
-        }
-        _ => None,
-    };
-    secs.and_then(|secs| units::seconds(&secs.to_string()).ok()).map(Some).ok_or_else(|| {
-        format!("{value}: expected minutes or a time such as 90:00, 2:00:00 or 1-12:00:00, up to one year")
-    })
-}
-
-/// Parses a memory size. The unit is case-insensitive and defaults to megabytes.
-fn bytes(value: &str) -> Result<u64, String> {
-    let word = value.to_ascii_uppercase();
-    let unit = |word: &str| word.ends_with(['K', 'M', 'G', 'T']);
-    let word = word.strip_suffix('B').filter(|word| unit(word)).unwrap_or(&word);
-    let found = match digits(word) {
-        Some(_) => units::bytes(&format!("{word}M")),
-        None => units::bytes(word).or_else(|_| units::bytes(value)),
-    };
-    found.map_err(|_| format!("{value}: expected megabytes or a size such as 512M, 16G or 16gb"))
-}
-
-#[cfg(test)]
-mod tests {
-    use alloc::vec;
-
-    use super::super::file_pattern::{PatternValues, fill};
-    use super::super::parse;
-    use super::*;
-
-    fn good(options: &str) -> Spec {
-        let text =
-            options.split('|').fold("#!/bin/bash\n".to_owned(), |text, one| text + "#SBATCH " + one + "\n");
-        parse(text.as_bytes()).unwrap_or_else(|e| panic!("{text}: {e}"))
-    }
-
-    #[test]
-    fn queue_options_are_ignored_and_listed() {
-        let spec =
-            good("-p long --account=me   # a comment|--qos high --mail-type=END,FAIL --exclusive -J 'a b'");
-        assert_eq!(spec.name.as_deref(), Some("a b"));
-        let slurm = Slurm {
-            ignored: ["p", "account", "qos", "mail-type", "exclusive"].map(str::to_owned).into(),
-            partition: Some("long".into()),
-            account: Some("me".into()),
-            qos: Some("high".into()),
-            ..Slurm::default()
-        };
-        assert_eq!(Spec { name: None, ..spec }, Spec { slurm: Some(slurm), ..Spec::default() });
-    }
-
-    #[test]
-    fn exclude_takes_ranges() {
-        assert_eq!(good("-x n[09-10]").on, ["!node=n09", "!host=n09", "!node=n10", "!host=n10"]);
-        assert!(parse(b"#!/bin/sh\n#SBATCH -x a[1-999] -x b[1-999]").is_err());
-    }
-
-    #[test]
-    fn unsupported_options_are_reported_together() {
-        let text =
-            "#!/bin/sh\n#SBATCH --nodelist=a,b\n#SBATCH --mem=1G\n#SBATCH --licenses=x --constraint=x|y\n";
-        let error = parse(text.as_bytes()).expect_err("refused").to_string();
-        let begins: Vec<_> = error.lines().map(|line| &line[..line.len().min(15)]).collect();
-        assert_eq!(begins, ["line 2: nodelis", "line 4: license", "line 4: constra"], "{error}");
-    }
-
-    #[test]
-    fn one_script_has_the_cores_of_all_its_tasks() {
-        let all = |options| {
-            let spec = good(options);
-            (spec.cpus, spec.mem_bytes, spec.gpus)
-        };
-        assert_eq!(all("--ntasks=4"), (Some(4), None, 0));
-        assert_eq!(all("-N 1 -n4 -c2 --mem-per-cpu=1G --gpus-per-task=1"), (Some(8), Some(8 << 30), 4));
-        assert_eq!(all("--nodes=1 --ntasks-per-node=8 --mem=0"), (Some(8), None, 0));
-        assert_eq!(all("-N 2 -n 6 -c 2 --gpus=4"), (Some(6), None, 2), "of each machine");
-        assert_eq!(all("--nodes=2-4 --ntasks-per-node=3 --mem-per-cpu=1G"), (Some(3), Some(3 << 30), 0));
-        let ranks = |options| good(options).ranks.map(|ranks| (ranks.count, ranks.has_steps));
-        assert_eq!(
-            [ranks("-N3"), ranks("-N3 -n2"), ranks("-N1 -n9")],
-            [Some((3, true)), Some((2, true)), None]
-        );
-        assert_eq!(all("--gres=gpu:a100:2 --mem=16gb"), (None, Some(16 << 30), 2));
-        assert_eq!(all("--gres=gpu|--mem=512000K"), (None, Some(500 << 20), 1));
-        assert_eq!(all("--comment=it's|--mem=64Mi"), (None, Some(64 << 20), 0));
-        assert_eq!(all("--gpus=h200:3"), (None, None, 3));
-    }
-
-    #[test]
-    fn a_signal_comes_once_before_the_time_is_over() {
-        let parsed = |options: &str| {
-            let spec = good(options);
-            let to_script = spec.slurm.and_then(|slurm| slurm.signal).map(|warning| warning.to_script);
-            (to_script, spec.checkpoint.map(|parsed| (parsed.signal, parsed.every_secs, parsed.is_once)))
-        };
-        assert_eq!(parsed("--signal=USR2@90|--time=2"), (Some(false), Some((12, 30, true))));
-        assert_eq!(parsed("--signal B:SIGUSR1 -t 5"), (Some(true), Some((10, 240, true))));
-        assert_eq!(parsed("--signal=10@900 -t 5"), (Some(false), Some((10, 1, true))), "as soon as it can");
-        assert_eq!(parsed("--signal=USR2@90"), (Some(false), None), "its time is never over");
-        for wrong in ["KILL@9", "USR1@x", "R:USR1@9"] {
-            let text = alloc::format!("#!/bin/sh\n#SBATCH --signal={wrong}\n");
-            assert!(parse(text.as_bytes()).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn times_and_arrays_use_slurm_syntax() {
-        for (time, secs) in [
-            ("90", 5400),
-            ("90:00", 5400),
-            ("2:00:00", 7200),
-            ("1-0", 86_400),
-            ("1-02:03", 93_780),
-            ("1-0:0:1", 86_401),
-        ] {
-            assert_eq!(good(&format!("-t {time}")).time_secs, Some(secs), "{time}");
-        }
-        assert_eq!(good("--time=UNLIMITED").time_secs, None);
-        let numbers = |array: &str| {
-            let array = good(&format!("--array={array}")).array;
-            let numbers: Vec<u32> = (0..array.batches()).map(|index| array.number(index)).collect();
-            (numbers, array.last(array.count - 1), array.at_once)
-        };
-        assert_eq!(numbers("1,3,5-7%2"), (vec![1, 3, 5, 6, 7], 7, 2));
-        assert_eq!(numbers("9,0-8:4,4"), (vec![0, 4, 8, 9], 9, u32::MAX));
-        assert_eq!(numbers("5%1"), (vec![5], 5, 1));
-        assert_eq!(numbers("5"), (vec![5], 5, u32::MAX));
-    }
-
-    #[test]
-    fn files_and_variables() {
-        let spec = good("--output=%x-%j.out -e %A_%3a --chdir=/kos/mem|--export=ALL,A=b,C=");
-        let slurm = spec.slurm.expect("its lines");
-        assert_eq!(slurm.chdir.as_deref(), Some("/kos/mem"));
-        assert_eq!(spec.env, [("A".to_owned(), "b".to_owned()), ("C".to_owned(), String::new())]);
-        assert_eq!(slurm.export, Export::All);
-        let exported = |of: &str| good(&format!("--export={of}")).slurm.expect("its lines").export;
-        for none in ["NONE", "none", "A=b", "NIL"] {
-            assert_eq!(exported(none), Export::Nothing, "{none}");
-        }
-        assert_eq!(exported("A,B=1,C"), Export::Named(vec!["A".to_owned(), "C".to_owned()]));
-        let of = PatternValues { job: 12, id: 20, task: Some(7), name: "sum", user: "me", node: "n1" };
-        let names =
-            [spec.output, spec.error, Some("%u/%N-%5j-%b-100%%.txt".to_owned()), Some("a\\%j".to_owned())];
-        let names = names.map(|name| fill(&name.expect("a pattern"), &of).expect("known"));
-        assert_eq!(names, ["sum-20.out", "12_007", "me/n1-00020-7-100%.txt", "a%j"]);
-        assert_eq!(["%", "%q", "a%9"].map(|name| fill(name, &of)), [const { None }; 3]);
-    }
-
-    #[test]
-    fn core_limit_does_not_depend_on_option_order() {
-        for options in ["-N 64 -n 512 -c 16", "-n 512 -c 16|-N 64", "-c 16 --tasks-per-node=8 -N 64"] {
-            assert_eq!(good(options).cpus, Some(128), "{options}");
-        }
-        for options in ["-n 512 -c 32 -N 2", "-N 2 -n 512 -c 32", "-N 64 -n 512 -c 16 -N 1"] {
-            let refused = parse(format!("#!/bin/sh\n#SBATCH {options}\n").as_bytes()).expect_err(options);
-            assert!(refused.to_string().contains("8192 cores"), "{refused}");
-        }
-    }
-
-    #[test]
-    fn constraints_and_exclusions_become_labels() {
-        assert_eq!(good("-C a100&ib -x n1").on, ["a100", "ib", "!node=n1", "!host=n1"]);
-    }
 }

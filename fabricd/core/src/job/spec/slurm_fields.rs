@@ -4,6 +4,10 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use super::array::Array;
+use super::begin::Begin;
+use super::ranks::RANKS_MAX;
+
 /// The Slurm options that have no equivalent field in `Spec`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slurm {
@@ -12,10 +16,22 @@ pub struct Slurm {
     pub(super) per_node: Option<u32>,
     /// `--nodes`: the number of machines.
     pub(super) nodes: Option<u32>,
+    /// The most machines that `--nodes` allows.
+    pub(super) nodes_max: u32,
     /// The number of cores for each process.
     pub cpus_per_task: u32,
     /// Bytes of memory for each core.
     pub mem_per_cpu: Option<u64>,
+    /// Bytes of memory for each GPU.
+    pub mem_per_gpu: Option<u64>,
+    /// The number of cores for each GPU, or 0.
+    pub(super) cpus_per_gpu: u32,
+    /// `--mincpus`: the fewest cores on each machine.
+    pub(super) cpus_min: u32,
+    /// `--overcommit`: the processes on a machine share the cores of one.
+    pub(super) overcommits: bool,
+    /// `--exclusive`: the job takes all cores of its machines.
+    pub is_exclusive: bool,
     /// The number of GPUs for each process. The `gpus` field below is the total across all machines.
     pub(super) gpus_per_task: u32,
     pub(super) gpus: Option<u32>,
@@ -40,18 +56,40 @@ pub struct Slurm {
     pub is_held: bool,
     /// `--dependency=singleton`: the job waits for its owner's earlier jobs of the same name.
     pub is_singleton: bool,
-    /// The line number of the last option that set a task count or core count, for error messages.
-    pub(super) cores_line: Option<usize>,
+    /// `--dependency=after`: the IDs of the jobs that must have started.
+    pub after_start: Vec<u64>,
+    /// `--deadline`: the time by which the job must have ended.
+    pub deadline: Option<Begin>,
+    /// Set if the job is one element of an array whose elements span machines.
+    pub element: Option<Element>,
+    /// The variables that tell the job the values of its options.
+    pub variables: Vec<(&'static str, String)>,
+    /// `--test-only`: the script must not be submitted.
+    pub(super) is_test: bool,
+    /// True if an option has set a task count or core count.
+    pub(super) counts_cores: bool,
+    /// The line number of the last option that requested resources, for error messages.
+    pub(super) size_line: usize,
     /// The number of `--array` options so far.
     pub(super) array_options: u32,
     /// The options that were accepted but ignored, so that they can be reported to the user.
-    pub ignored: Vec<String>,
+    pub ignored: Vec<&'static str>,
     /// The value of `--partition`. It labels the job, and does not affect scheduling.
     pub partition: Option<String>,
     /// The value of `--account`. It labels the job, and does not affect scheduling.
     pub account: Option<String>,
     /// The value of `--qos`. It labels the job, and does not affect scheduling.
     pub qos: Option<String>,
+}
+
+/// The place of a job in the array that has created it. See `job::elements`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Element {
+    /// The ID of the array job.
+    pub array_id: u64,
+    pub array: Array,
+    /// The index of the element in `array`.
+    pub index: u32,
 }
 
 /// A signal that is sent shortly before a job reaches its time limit.
@@ -97,7 +135,19 @@ impl Default for Slurm {
             propagate: None,
             is_held: false,
             is_singleton: false,
-            cores_line: None,
+            nodes_max: RANKS_MAX,
+            mem_per_gpu: None,
+            cpus_per_gpu: 0,
+            cpus_min: 0,
+            overcommits: false,
+            is_exclusive: false,
+            after_start: Vec::new(),
+            deadline: None,
+            element: None,
+            variables: Vec::new(),
+            is_test: false,
+            counts_cores: false,
+            size_line: 1,
             array_options: 0,
             ignored: Vec::new(),
             partition: None,

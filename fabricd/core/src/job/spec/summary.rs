@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use super::array::{self, Array};
 use super::begin::Begin;
 use super::fields::{Ranks, Service, Spec};
+use super::slurm_fields::Element;
 
 fn shown(value: Option<impl ToString>) -> Option<String> {
     value.map(|value| value.to_string())
@@ -32,13 +33,15 @@ pub fn summary(spec: &Spec) -> String {
         ("gpu_share_milli", shown(spec.gpu_share_milli)),
         ("time_secs", shown(spec.time_secs)),
         ("restart", shown(Some(spec.restart))),
-        ("array", (spec.array != Array::ONE).then(|| task_numbers(&spec.array))),
-        ("batch", shown(Some(spec.array.batch))),
+        ("array", spec.array.as_ref().map(task_numbers)),
+        ("batch", shown(spec.array.as_ref().map(|array| array.batch))),
         ("ranks", shown(spec.ranks.as_ref().map(|ranks| ranks.count))),
         ("per_node", shown(spec.per_node)),
         ("port", shown(service.map(|service| service.port))),
         ("copies", shown(service.map(|service| service.instances))),
         ("ntasks", shown(slurm.map(super::Slurm::ntasks))),
+        ("nodes", shown(slurm.map(super::Slurm::nodes))),
+        ("element", slurm.and_then(|slurm| slurm.element.as_ref()).map(element)),
         ("cpus_per_task", shown(slurm.map(|slurm| slurm.cpus_per_task))),
         ("tmp_bytes", shown(slurm.map(|slurm| slurm.tmp_bytes))),
         ("partition", slurm.and_then(|slurm| slurm.partition.clone())),
@@ -47,6 +50,10 @@ pub fn summary(spec: &Spec) -> String {
     ];
     let all = fields.into_iter().chain(begin.map(|(key, secs)| (key, Some(secs.to_string()))));
     all.filter_map(|(key, value)| Some(format!("{key}={}\n", value?))).collect()
+}
+
+fn element(element: &Element) -> String {
+    format!("{}_{}", element.array_id, element.array.number(element.index))
 }
 
 /// Formats an array in Slurm's syntax.
@@ -82,13 +89,19 @@ fn set(spec: &mut Spec, key: &str, value: &str) -> Option<()> {
         "gpu_share_milli" => spec.gpu_share_milli = small,
         "time_secs" => spec.time_secs = large,
         "restart" => spec.restart = value.parse().ok()?,
-        "array" => spec.array = array::parse_list(value).ok()?,
-        "batch" => spec.array.batch = small.filter(|&batch| batch > 0)?,
+        "array" => spec.array = array::parse_list(value).ok(),
+        "batch" => spec.array.as_mut()?.batch = small.filter(|&batch| batch > 0)?,
         "ranks" => spec.ranks = Some(Ranks { count: small?, ..Ranks::default() }),
         "per_node" => spec.per_node = small,
         "port" => spec.service.get_or_insert(Service::DEFAULT).port = value.parse().ok()?,
         "copies" => spec.service.get_or_insert(Service::DEFAULT).instances = small?,
         "ntasks" => spec.slurm.get_or_insert_default().ntasks = small,
+        "nodes" => spec.slurm.get_or_insert_default().nodes = small,
+        "element" => {
+            let (array_id, number) = value.split_once('_')?;
+            let (array_id, array) = (array_id.parse().ok()?, array::parse_list(number).ok()?);
+            spec.slurm.get_or_insert_default().element = Some(Element { array_id, array, index: 0 });
+        }
         "cpus_per_task" => spec.slurm.get_or_insert_default().cpus_per_task = small?,
         "tmp_bytes" => spec.slurm.get_or_insert_default().tmp_bytes = large?,
         "partition" => spec.slurm.get_or_insert_default().partition = Some(value.to_owned()),
@@ -121,7 +134,7 @@ mod tests {
             let public = from_summary(&text);
             assert_eq!(summary(&public), text);
             let requests = |spec: &Spec| {
-                let numbers: Vec<_> = (0..spec.array.batches()).map(|at| spec.array.number(at)).collect();
+                let numbers: Vec<_> = (0..spec.tasks().batches()).map(|at| spec.tasks().number(at)).collect();
                 (numbers, spec.cores(), spec.mem_bytes, spec.gpu_milli(), spec.time_secs, spec.begin)
             };
             assert_eq!(requests(&public), requests(&spec), "{header}");

@@ -53,8 +53,8 @@ fn all_formats_parse_to_the_same_spec() {
     assert_eq!(good(&toml.replace("[]", "[\"x\"]")), script);
     assert_eq!(good(yaml), script);
     assert_eq!(good(json), script);
-    assert_eq!(script.array, Array { first: 1, step: 2, count: 5, at_once: 5, ..Array::ONE });
-    assert_eq!(script.array.number(4), 9);
+    assert_eq!(script.tasks(), Array { first: 1, step: 2, count: 5, at_once: 5, ..Array::ONE });
+    assert_eq!(script.tasks().number(4), 9);
     assert_eq!(
         script.after,
         [(DependencyKind::Done, "12".to_owned()), (DependencyKind::Done, "fetch".to_owned())]
@@ -63,13 +63,22 @@ fn all_formats_parse_to_the_same_spec() {
 
 #[test]
 fn arrays_in_batches() {
-    let array = good("#!/bin/sh\n#KOS --batch=4\n#KOS --array=1-19:2%3\n").array;
-    assert_eq!(good("command: x\nbatch: 4\narray: 1-19:2%3\n").array, array);
+    let array = good("#!/bin/sh\n#KOS --batch=4\n#KOS --array=1-19:2%3\n").tasks();
+    assert_eq!(good("command: x\nbatch: 4\narray: 1-19:2%3\n").tasks(), array);
     assert_eq!((array.count, array.at_once, array.batches()), (10, 3, 3));
     let batches = [0, 1, 2].map(|index| (array.number(index), array.last(index)));
     assert_eq!(batches, [(1, 7), (9, 15), (17, 19)]);
-    let whole = good("#!/bin/sh\n#KOS --array=100000 --batch=100000 --gang=yes\n").array;
+    let whole = good("#!/bin/sh\n#KOS --array=100000 --batch=100000 --gang=yes\n").tasks();
     assert_eq!((whole.batches(), whole.last(0)), (1, 99_999));
+}
+
+#[test]
+fn array_takes_a_list_of_numbers() {
+    let numbers = |array: &str| {
+        let tasks = good(&format!("command = 'x'\narray = '{array}'")).tasks();
+        (0..tasks.batches()).map(|index| tasks.number(index)).collect::<Vec<_>>()
+    };
+    assert_eq!([numbers("3,17,42"), numbers("1-2,9%2"), numbers("3")], [[3, 17, 42], [1, 2, 9], [0, 1, 2]]);
 }
 
 #[test]
@@ -95,7 +104,7 @@ fn the_common_options_of_slurm() {
     );
     assert_eq!((spec.name.as_deref(), spec.time_secs), (Some("x"), Some(26 * 3600 + 180)));
     assert_eq!((spec.mem_bytes, spec.cpus, spec.gpus, spec.restart), (Some(512 << 20), Some(4), 2, false));
-    assert_eq!((spec.array.first, spec.array.count), (5, 1));
+    assert_eq!((spec.tasks().first, spec.tasks().count), (5, 1));
     let after: Vec<_> = spec.after.iter().map(|(how, job)| (*how, &**job)).collect();
     assert_eq!(after, [(DependencyKind::Done, "3"), (DependencyKind::Done, "4"), (DependencyKind::End, "5")]);
     assert_eq!(good("#!/bin/sh\n#SBATCH --time=90\n").time_secs, Some(5400), "minutes");
@@ -112,7 +121,7 @@ fn kubernetes_job_is_parsed() {
     );
     assert_eq!((spec.name.as_deref(), spec.time_secs, spec.retries), (Some("pi"), None, 4));
     assert_eq!(spec.kubernetes.as_ref().and_then(|asked| asked.deadline_secs), Some(60), "of all tasks");
-    assert_eq!((spec.array.count, spec.array.at_once), (8, 2));
+    assert_eq!((spec.tasks().count, spec.tasks().at_once), (8, 2));
     assert_eq!((spec.cores(), spec.mem_bytes, spec.gpus), (Some(2), None, 1));
     assert_eq!(
         (spec.on, spec.env),
@@ -145,11 +154,11 @@ fn kernel_job_is_parsed() {
     let spec = good("{\"kernel\": \"matmul\", \"threads\": [100, 33], \"block\": [16, 16]}");
     assert_eq!(spec.kernel.expect("a kernel").grid, Some([7, 3, 1]));
     let spec = good("kernel = \"scale\"\nthreads = 1000000\nparts = 4\n");
-    assert_eq!(spec.array.count, 4);
+    assert_eq!(spec.tasks().count, 4);
     let kernel = spec.kernel.expect("a kernel");
     assert_eq!(kernel.workload(Device::Cpu), "scale with 2^17 threads on Cpu");
     let spec = good("kernel = \"scale\"\nthreads = 9\nparts = 3\ndevice = \"gpu\"\n");
-    assert_eq!((spec.array.count, spec.gpus), (3, 1), "each part has a GPU");
+    assert_eq!((spec.tasks().count, spec.gpus), (3, 1), "each part has a GPU");
     // With `device = "auto"`, the faster device is chosen if both times are known. A task without a GPU
     // always uses the CPU.
     let times =
@@ -320,7 +329,7 @@ fn refusals_name_the_line_and_the_key() {
         ("command: !a x\n", 1, "tags"),
         ("command: &a [*a]\n", 1, "alias"),
         ("kernel = \"x\"\nblock = [2147483648, 2147483648, 4]\n", 2, "1024"),
-        ("command: x\n---\ncommand: y\n", 2, "second YAML document"),
+        ("command: x\n---\ncommand: y\n", 3, "second YAML document"),
         ("{\"command\": \"x\",\n \"colour\": 3}", 2, "colour"),
         ("apiVersion: v1\nkind: Pod\n", 1, "batch/v1"),
         ("apiVersion: batch/v1\nkind: Job\nspec:\n  suspend: true\n", 4, "spec.suspend"),
@@ -366,7 +375,7 @@ fn gpus_are_whole_or_a_fraction_of_one() {
 fn per_node_groups_ranks_and_multiplies_their_needs() {
     let spec = good("command = 'x'\nranks = 16\nper_node = 8\ngpus = 1\nmem = '1G'\n");
     assert_eq!(
-        (spec.array.count, spec.cores(), spec.gpu_milli(), spec.mem_bytes),
+        (spec.tasks().count, spec.cores(), spec.gpu_milli(), spec.mem_bytes),
         (2, Some(8), 8000, Some(8 << 30))
     );
     for (options, why) in [
@@ -382,7 +391,8 @@ fn per_node_groups_ranks_and_multiplies_their_needs() {
 
 #[test]
 fn conflicts_are_reported_together_with_their_lines() {
-    let text = "#!/bin/sh\n#KOS --gpus=0.5\n#SBATCH --gres=gpu:2 -a 1-2\n#KOS --fuel=9\n#SBATCH -N2\n";
+    let text =
+        "#!/bin/sh\n#KOS --gpus=0.5\n#SBATCH --gres=gpu:2 -a 1-2\n#KOS --fuel=9 --gang=yes\n#SBATCH -N2\n";
     let error = parse(text.as_bytes()).expect_err("conflicts");
     let begins: Vec<_> = error.step().lines().map(|line| &line[..14]).collect();
     assert_eq!(begins, ["line 2: set ei", "line 4: `fuel`", "line 5: an arr"]);
@@ -399,7 +409,7 @@ fn control_characters_reach_neither_names_nor_errors() {
 #[test]
 fn a_fetcher_has_fixed_settings() {
     let spec = good("upstream = '/mem/a'\narray = 64");
-    assert_eq!((spec.upstream.as_deref(), spec.array.count), (Some("/mem/a"), 64));
+    assert_eq!((spec.upstream.as_deref(), spec.tasks().count), (Some("/mem/a"), 64));
     assert_eq!((spec.network, spec.mem_bytes), (true, Some(1 << 30)));
     for text in [
         "upstream = 'mem/a'",

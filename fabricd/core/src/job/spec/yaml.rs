@@ -166,28 +166,18 @@ fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-pub(super) fn parse(text: &str) -> Result<SpecItem, SpecError> {
+/// Returns the documents of a file, without the empty ones.
+pub(super) fn parse(text: &str) -> Result<Vec<SpecItem>, SpecError> {
     let text = decode_surrogate_pairs(text);
     let mut events =
         Events { parser: Parser::new_from_str(&text), anchors: BTreeMap::new(), copied_bytes: 0 };
-    let found = loop {
-        match events.next()? {
-            (Event::StreamStart | Event::DocumentStart(_), _) => (),
-            (Event::StreamEnd, span) => {
-                return Err(spec_error(span.start.line(), "the file contains no YAML document"));
-            }
-            event => break events.item(event, 0)?,
-        }
-    };
+    let mut documents = Vec::new();
     loop {
         match events.next()? {
-            (Event::StreamEnd, _) => return Ok(found),
-            (Event::DocumentEnd, _) => (),
-            (_, span) => {
-                return Err(spec_error(
-                    span.start.line(),
-                    "the file contains a second YAML document: use one file for each job",
-                ));
+            (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd, _) => (),
+            (Event::StreamEnd, _) => return Ok(documents),
+            event => {
+                documents.extend(Some(events.item(event, 0)?).filter(|item| item.value != SpecValue::Null))
             }
         }
     }

@@ -183,6 +183,14 @@ fn anti_affinity_separates_tasks() {
 }
 
 #[test]
+fn exclusive_task_waits_for_the_whole_node_and_keeps_it() {
+    let mut exclusive = request(2, 1, 100);
+    exclusive.constraints.takes_all_cores = true;
+    let loads = [load(request(1, 1, 0), 1000), load(exclusive, 1000), load(request(3, 1, 200), 1000)];
+    assert_eq!(run("policy = 'fifo'", 4, &loads), [(0, 1000), (1000, 2000), (2000, 3000)]);
+}
+
+#[test]
 fn gang_reservation_times_out() {
     let gang = SimJob { tasks: 4, ..load(SchedRequest { gang: true, ..request(2, 1, 1000) }, 1000) };
     let loads = [load(request(1, 1, 0), 60_000), gang, load(request(3, 1, 2000), 1000)];
