@@ -349,6 +349,11 @@ impl LeaseTable {
             }
             LeaseEvent::Fenced { session, epoch } => {
                 if let Some(entry) = self.sessions.get_mut(&session).filter(|s| s.epoch < epoch) {
+                    self.out.push(LeaseAction::Send {
+                        session,
+                        epoch: entry.epoch,
+                        message: ToClient::SessionEnded,
+                    });
                     (entry.state, entry.epoch) = (SessionStatus::Fenced, epoch);
                     self.delay_writers(session);
                     self.cancel_pending(session);
@@ -543,9 +548,10 @@ impl LeaseTable {
             return self.out.push(LeaseAction::Send { session, epoch, message: ToClient::SessionEnded });
         };
         match entry.state {
-            SessionStatus::Fencing | SessionStatus::Fenced => {
-                return self.send(session, ToClient::SessionEnded);
-            }
+            // The mount learns of a fence only once that is replicated. If the leader's own link is at fault, that never
+            // happens, and the mount keeps its session and its locks with the next leader.
+            SessionStatus::Fencing => return,
+            SessionStatus::Fenced => return self.send(session, ToClient::SessionEnded),
             // Ignore messages until the session has reported its leases with `Hello`.
             SessionStatus::Unclaimed if !matches!(message, ToLeader::Hello { .. }) => return,
             SessionStatus::Unclaimed | SessionStatus::Live => {}
@@ -625,7 +631,6 @@ impl LeaseTable {
         }
         entry.state = SessionStatus::Fencing;
         self.out.push(LeaseAction::Fence { session, epoch: entry.epoch });
-        self.send(session, ToClient::SessionEnded);
         self.delay_writers(session);
         self.cancel_pending(session);
     }

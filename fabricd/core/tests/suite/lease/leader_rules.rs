@@ -98,6 +98,19 @@ fn unresponsive_holder_is_fenced_and_lease_moves_after_expiry() {
 }
 
 #[test]
+fn mount_learns_of_its_fence_only_once_that_is_stored() {
+    let (mut leader, session, epoch) = (Leader::new(1, LIMITS), SessionId(0), Epoch(1));
+    leader.now += LIMITS.ttl + LIMITS.margin;
+    assert_eq!(leader.step(LeaseEvent::Tick), [LeaseAction::Fence { session, epoch }]);
+    assert_eq!(leader.receive(0, ToLeader::Renew { sent: 0 }), []);
+    let told = leader.step(LeaseEvent::Fenced { session, epoch: Epoch(2) });
+    assert!(
+        told.contains(&LeaseAction::Send { session, epoch, message: ToClient::SessionEnded }),
+        "{told:?}"
+    );
+}
+
+#[test]
 fn only_writers_of_a_fenced_mounts_large_files_wait_for_its_cache() {
     const DELAY: u64 = 2_000_000;
     let mut leader = Leader::new(2, LIMITS);
