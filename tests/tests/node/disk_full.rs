@@ -203,8 +203,9 @@ fn shutdown_on_full_disk_unmounts_and_reports_failure() {
     put(&kept, &contents(1)).expect("free space");
     let mut file = File::create(&late).expect("create");
     file.write_all(&contents(2)).expect("free space");
-    drop(file);
     let foreign = fill(&daemon);
+    // A close starts the flush, so it must come after the disk is full.
+    drop(file);
     assert!(!daemon.try_stop().success(), "not all was flushed");
     assert!(!is_mounted(&daemon.mount()), "gone all the same");
     fs::remove_file(foreign).expect("remove");

@@ -216,7 +216,7 @@ fn full_pool_deletes_older_automatic_snapshots_only_for_a_write() {
     let (mem, snap) = (daemon.mem(), daemon.mount().join("snap"));
     put(&daemon, "old", 150).expect("free space");
     fs::create_dir(snap.join("older")).expect("takes a snapshot");
-    fs::remove_file(mem.join("old")).expect("unlink");
+    remove_with_inode(&mem.join("old"));
     fs::create_dir(snap.join("newest")).expect("takes a snapshot");
     // A manual snapshot is never deleted to free space.
     assert_eq!(errno(put(&daemon, "new", 200)), libc::ENOSPC);
@@ -230,6 +230,15 @@ fn full_pool_deletes_older_automatic_snapshots_only_for_a_write() {
 
 fn set(path: &Path, name: &str, value: &str) {
     rustix::fs::setxattr(path, name, value.as_bytes(), rustix::fs::XattrFlags::empty()).expect("sets");
+}
+
+/// Removes a file, and waits until its inode is freed. Until then, a new snapshot would keep the file's data.
+fn remove_with_inode(path: &Path) {
+    let dir = path.parent().expect("a directory");
+    let inodes = || rustix::fs::statvfs(dir).map(|found| found.f_files - found.f_ffree).expect("statfs");
+    let before = inodes();
+    fs::remove_file(path).expect("unlink");
+    wait_for("its inode to go", || inodes() < before);
 }
 
 fn write_synced(path: &Path, data: &[u8]) {
@@ -246,10 +255,7 @@ fn full_memory_tier_moves_the_data_of_snapshots_to_disk() {
     set(&mem, "user.kos.pin", "ram");
     write_synced(&mem.join("old"), &data);
     let name = begin_hourly(&daemon);
-    let inodes = || rustix::fs::statvfs(&mem).map(|found| found.f_files - found.f_ffree).expect("statfs");
-    let before = inodes();
-    fs::remove_file(mem.join("old")).expect("unlink");
-    wait_for("its inode to go", || inodes() < before);
+    remove_with_inode(&mem.join("old"));
     write_synced(&mem.join("new"), &data);
     assert!(fs::read(daemon.mount().join("snap").join(name).join("old")).expect("reads") == data);
 }
