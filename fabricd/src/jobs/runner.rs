@@ -22,7 +22,7 @@ mod scheduling;
 mod stops;
 mod watch;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -94,6 +94,14 @@ enum AttemptOutcome {
     Declined(Attempt),
 }
 
+/// What the runner remembers about an array whose elements are jobs, so that a round reads no records.
+struct ArrayState {
+    /// The indexes of the array's running tasks.
+    running: BTreeSet<u32>,
+    /// Whether the array's suspension has been passed on to its elements.
+    is_paused: bool,
+}
+
 /// The state of the job runner thread.
 pub(super) struct RunnerState {
     node: Arc<NodeState>,
@@ -110,7 +118,7 @@ pub(super) struct RunnerState {
     /// The results that still have to be recorded in the metadata, oldest first.
     outcomes: VecDeque<AttemptOutcome>,
     rank_failures: BTreeMap<JobId, RankFailure>,
-    arrays: elements::Arrays,
+    arrays: BTreeMap<JobId, ArrayState>,
     moves: moves::Moves,
     stops: stops::Stops,
     watch: watch::JobWatch,
@@ -161,7 +169,7 @@ impl RunnerState {
             replaced: BTreeMap::new(),
             outcomes: over,
             rank_failures: BTreeMap::new(),
-            arrays: elements::Arrays::default(),
+            arrays: BTreeMap::new(),
             moves: moves::Moves::default(),
             stops: stops::Stops::default(),
             watch: watch::JobWatch::default(),

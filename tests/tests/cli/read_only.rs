@@ -46,8 +46,8 @@ const READ_ONLY: &[(&str, Answer)] = &[
 
 /// The commands that always change something, and `sched` and `help`, which do not look at the cluster.
 const OTHERS: &str = "up down bench sync init join drain undrain forget key upgrade set seal unseal warm dedup rmtree \
-    fetch release export restore recover rescue submit shell ssh cancel suspend resume move rm login logout serve \
-    slurm csi sched help";
+    fetch release export restore recover rescue submit rerun shell ssh cancel suspend resume move rm login logout \
+    serve slurm csi sched help";
 
 fn kos_as(env: &TestEnv, uid: &str, line: &str) -> (Option<i32>, String) {
     let mut command = Command::new("setpriv");

@@ -1,29 +1,15 @@
 //! Drives the arrays whose elements are jobs of their own; see [`kos_core::job::elements`].
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use kos_core::job;
 use kos_core::job::elements::OWN_JOB;
 use kos_types::{EndCause, Job, JobId, JobOp, JobState, JobTask, Kind, Result, Usage, limits};
 
-use super::RunnerState;
+use super::{ArrayState, RunnerState};
 use crate::jobs::active_jobs::millis;
 use crate::jobs::agent_protocol::EXIT_LOST;
 
 /// How many elements of one array may wait for machines. The others exist only as tasks.
 const WAITING_MAX: usize = 8;
-
-/// What the runner remembers about each array, so that a round reads no records.
-#[derive(Default)]
-pub(super) struct Arrays(BTreeMap<JobId, ArrayState>);
-
-#[derive(Default)]
-struct ArrayState {
-    /// The indexes of the array's running tasks.
-    running: BTreeSet<u32>,
-    /// Whether the array's suspension has been passed on to its elements.
-    is_paused: bool,
-}
 
 impl RunnerState {
     /// Returns whether anything has changed.
@@ -31,13 +17,13 @@ impl RunnerState {
         let arrays = self.active.jobs.values().filter(|entry| entry.spec.has_element_jobs());
         let arrays: Vec<Job> = arrays.map(|entry| entry.job.clone()).collect();
         // After an error, the states that are left here are read again.
-        let mut known = std::mem::take(&mut self.arrays.0);
+        let mut known = std::mem::take(&mut self.arrays);
         let mut has_changed = false;
         for array in arrays {
             let mut state = known.remove(&array.id).map_or_else(|| self.read_array(&array), Ok)?;
             has_changed |= self.follow_elements(&array, &mut state)?;
             has_changed |= self.start_elements(array.id, &mut state)?;
-            self.arrays.0.insert(array.id, state);
+            self.arrays.insert(array.id, state);
         }
         // An array that is gone while tasks run has been removed.
         for (array, state) in known {
