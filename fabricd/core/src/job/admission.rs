@@ -95,3 +95,15 @@ pub(super) fn memory_type<T: MetadataRead>(tables: &T, spec: &Spec) -> Result<Op
     }
     Ok(quotas(tables)?.memory_type(spec.job_type.as_deref().unwrap_or(DEFAULT_JOB_TYPE)).map(String::from))
 }
+
+/// Fails if `spec` describes a fetcher (an internal download or upload job). `action` names what the user
+/// tried to do, such as "submit", for the error message.
+pub(super) fn refuse_fetcher(spec: &Spec, action: &str) -> Result<()> {
+    if spec.upstream.is_none() {
+        return Ok(());
+    }
+    let why = format!(
+        "cannot {action} a job with the key `upstream`: kosfs manages these jobs; see `kos upstream --help`"
+    );
+    Err(Error::new(Kind::Invalid, why))
+}

@@ -6,10 +6,9 @@
 use alloc::format;
 
 use kos_types::upstream::LinkOwner;
-use kos_types::{Error, Job, JobId, Kind, Result, Submitter, quoted};
+use kos_types::{Job, JobId, Kind, Result, Submitter, quoted};
 
-use super::spec::{self, Spec};
-use super::{lifecycle, read, submit};
+use super::{lifecycle, read, spec, submit};
 use crate::MetadataRead;
 use crate::txn::Txn;
 
@@ -56,18 +55,6 @@ fn is_reusable<T: MetadataRead>(tables: &T, job: &Job, text: &str) -> Result<boo
         }
     }
     Ok(read::text(tables, job.id)? == text.as_bytes())
-}
-
-/// Fails if `spec` describes a fetcher (an internal download or upload job). `action` names what the user
-/// tried to do, such as "submit", for the error message.
-pub(super) fn refuse(spec: &Spec, action: &str) -> Result<()> {
-    if spec.upstream.is_none() {
-        return Ok(());
-    }
-    let why = format!(
-        "cannot {action} a job with the key `upstream`: kosfs manages these jobs; see `kos upstream --help`"
-    );
-    Err(Error::new(Kind::Invalid, why))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use kos_types::{EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Resu
 
 use super::state::{EXIT_CANCELLED, finish_if_complete, mark_ended, put_task, recompute_state};
 use super::submit::put;
-use super::{accounting, address, dependencies, elements, fetcher, job_limits, read, spec};
+use super::{accounting, address, admission, dependencies, elements, job_limits, read, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -314,7 +314,7 @@ pub(super) fn pause<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, pause: boo
     let mut job = read::job(&txn.tables, id)?;
     if !job.state.is_ended() {
         if pause && let Ok(spec) = read::spec(&txn.tables, &job) {
-            fetcher::refuse(&spec, "suspend")?;
+            admission::refuse_fetcher(&spec, "suspend")?;
         }
         job.pause = pause;
         recompute_state(&mut job);

@@ -10,7 +10,7 @@ use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, TaskCounts, 
 use super::lifecycle::new_task;
 use super::state::{put_task, recompute_state};
 use super::submit::put;
-use super::{admission, dependencies, fetcher, read};
+use super::{admission, dependencies, read};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -18,7 +18,7 @@ use crate::{MetadataRead, keys};
 pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, only_failed: bool) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     let spec = read::spec(&txn.tables, &job)?;
-    fetcher::refuse(&spec, "rerun")?;
+    admission::refuse_fetcher(&spec, "rerun")?;
     let refusals = [
         (!job.state.is_ended(), "it has not finished"),
         (spec.is_long_running(), "it is a service or an actor; submit it again"),

@@ -11,9 +11,7 @@ use kos_types::{
 use super::read::{self, job};
 use super::record::{JobCounters, decode, encode};
 use super::tree::{self, INBOX, add_name_link, create_inode};
-use super::{
-    accounting, address, admission, callback, dependencies, environment, fetcher, image, privacy, spec,
-};
+use super::{accounting, address, admission, callback, dependencies, environment, image, privacy, spec};
 use crate::extents::{self, CommitParts};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
@@ -54,9 +52,9 @@ pub(super) fn submit<T: MetadataRead>(
     mode: u32,
     text: &[u8],
 ) -> Result<Job> {
-    let text = &*spec::submission::marked(text);
+    let text = &*spec::marked(text);
     let spec = spec::parse(text)?;
-    fetcher::refuse(&spec, "submit")?;
+    admission::refuse_fetcher(&spec, "submit")?;
     create(txn, dropped, submitter, mode, (text, &spec))
 }
 
@@ -211,9 +209,9 @@ pub(super) fn resubmit<T: MetadataRead>(
     text: &[u8],
     env: &[u8],
 ) -> Result<Option<Job>> {
-    let text = &*spec::submission::marked(text);
+    let text = &*spec::marked(text);
     let spec = spec::parse(text)?;
-    fetcher::refuse(&spec, "submit")?;
+    admission::refuse_fetcher(&spec, "submit")?;
     let mut job = job(&txn.tables, id)?;
     if job.state == JobState::New {
         let old = read::spec(&txn.tables, &job)?;

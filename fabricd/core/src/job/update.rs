@@ -2,7 +2,7 @@
 
 use kos_types::{Error, Ino, JobState, Kind, Result};
 
-use super::{fetcher, read, record, spec};
+use super::{admission, read, record, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -18,7 +18,7 @@ pub(crate) fn update<T: MetadataRead>(
         return Err(Error::new(Kind::Invalid, "only a queued or running job can be updated"));
     };
     let (old, mut new) = (read::spec(&txn.tables, &job)?, spec::parse(&read::text(&txn.tables, job.id)?)?);
-    fetcher::refuse(&old, "update")?;
+    admission::refuse_fetcher(&old, "update")?;
     spec::apply_update(&mut new, text)?;
     // A user cannot extend the time limit of a job that has started. The scheduler may have let it overtake other
     // jobs only because its limit was short.

@@ -155,6 +155,21 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<KeyLines, Spec
     }
 }
 
+/// Returns the text to store for a new job. A script gets an empty submission block if its `#SBATCH` lines would
+/// otherwise have another meaning; see `slurm_stored`.
+#[must_use]
+pub fn marked(text: &[u8]) -> Cow<'_, [u8]> {
+    let is_unmarked = |script: &Cow<'_, [u8]>| {
+        script.starts_with(b"#!")
+            && submission::header(script).any(|(_, line)| line.starts_with(b"#SBATCH"))
+            && !submission::has_block(script)
+    };
+    // Parsing reports why a file cannot be normalized or is too large.
+    let script = (text.len() <= limits::JOB_SPEC_BYTES_MAX).then(|| normalize(text).ok()).flatten();
+    let marked = script.filter(is_unmarked).map(|script| submission::attach(&script, &[]));
+    marked.filter(|marked| parse(marked) != parse(text)).map_or(Cow::Borrowed(text), Cow::Owned)
+}
+
 /// Returns true if the text looks like YAML or JSON rather than TOML. Only the first line is examined, after
 /// skipping blank lines and comments. YAML starts with `key:` or `---`, and JSON starts with a brace.
 fn is_yaml(text: &str) -> bool {

@@ -15,7 +15,7 @@ fn script(options: &str) -> String {
 }
 
 fn submitted(options: &str) -> Result<Spec> {
-    parse(&submission::marked(script(options).as_bytes()))
+    parse(&marked(script(options).as_bytes()))
 }
 
 fn good(options: &str) -> Spec {

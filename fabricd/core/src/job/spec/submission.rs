@@ -4,12 +4,10 @@
 //! The script around the block is unchanged, and `sbatch` takes only that script from a job file that it is given.
 //! Release 0.4.0 reads the block's options too, so either release can lead during an upgrade.
 
-use alloc::borrow::{Cow, ToOwned};
+use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-
-use kos_types::limits::JOB_SPEC_BYTES_MAX;
 
 const BEGIN: &str = "#kos-submission-begin";
 const END: &str = "#kos-submission-end";
@@ -74,21 +72,6 @@ pub fn detach(text: &[u8]) -> Vec<u8> {
         }
     }
     [&script, &text[header_len..]].concat()
-}
-
-/// Returns the text to store for a new job. A script gets an empty submission block if its `#SBATCH` lines would
-/// otherwise have another meaning; see `slurm_stored`.
-#[must_use]
-pub fn marked(text: &[u8]) -> Cow<'_, [u8]> {
-    let is_unmarked = |script: &Cow<'_, [u8]>| {
-        script.starts_with(b"#!")
-            && header(script).any(|(_, line)| line.starts_with(b"#SBATCH"))
-            && !has_block(script)
-    };
-    // Parsing reports why a file cannot be normalized or is too large.
-    let script = (text.len() <= JOB_SPEC_BYTES_MAX).then(|| super::normalize(text).ok()).flatten();
-    let marked = script.filter(is_unmarked).map(|script| attach(&script, &[]));
-    marked.filter(|marked| super::parse(marked) != super::parse(text)).map_or(Cow::Borrowed(text), Cow::Owned)
 }
 
 /// Returns the job file of one element of the array job with the file `text`.
@@ -173,6 +156,6 @@ mod tests {
         let text = attach(script, &args.map(argument_line));
         assert_eq!(super::super::parse(&text).expect("valid").args, args);
         assert_eq!(detach(&of_element(&text, 1, 0)), script);
-        assert_eq!(marked(script), &script[..], "its options have one meaning");
+        assert_eq!(super::super::marked(script), &script[..], "its options have one meaning");
     }
 }
