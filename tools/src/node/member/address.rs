@@ -70,7 +70,7 @@ struct Candidate<'a> {
     has_default_route: bool,
 }
 
-/// Sorts addresses by their likelihood. Those of guest networks are dropped, unless the machine has no others.
+/// Sorts addresses by their likelihood, and drops the addresses of guest networks unless the machine has no others.
 fn rank<'a>(candidates: impl Iterator<Item = Candidate<'a>>) -> Vec<IpAddr> {
     let order = |Candidate { ip, interface, has_default_route }| {
         let is_for_guests =
