@@ -84,6 +84,7 @@ soak-chaos:
 
 soak-overload:
 	@$(STEP) chaos-gradual $(CHAOS) --minutes 60 --rebuild-delay 10 --faults busy,small-frames,split-followers,wrong-clock,flapping
+	@$(STEP) chaos-cpu $(CHAOS) --minutes 10 --faults spinning,overload
 	@$(STEP) chaos-seven $(CHAOS) --machines 7 --rebuild-delay 10 --faults long,second-fault,old-image,clone,recover,flip-bits
 	@$(STEP) chaos-overload $(CHAOS) --overload --minutes 15 --rebuild-delay 10 --faults kill-daemon,cut-5,slow-disk,halt,second-fault
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import overload
 from machines import STATE, Machines
 from oplog import HOME
 from scene import Effect, Entry, Scene
@@ -47,6 +48,18 @@ threads = [threading.Thread(target=receive if server else send, daemon=True) for
 for thread in threads: thread.start()
 time.sleep(70 if server else 60)
 assert server or all(thread.is_alive() for thread in threads)
+"""
+# Spins in 600 threads for half a minute. hashlib releases Python's global lock.
+SPINNERS = """
+import hashlib, threading, time
+data, start = bytes(1 << 22), threading.Barrier(600)
+def spin():
+    start.wait()
+    while time.time() < end: hashlib.sha256(data)
+threads = [threading.Thread(target=spin) for _ in range(600)]
+end = time.time() + 30
+for thread in threads: thread.start()
+for thread in threads: thread.join()
 """
 
 
@@ -224,6 +237,26 @@ def busy_syncs(scene: Scene) -> None:
         time.sleep(10)
 
 
+@contextlib.contextmanager
+def same_leader(scene: Scene) -> Iterator[None]:
+    """The load in the block must cause no election."""
+    before = scene.machines.leading()
+    yield
+    scene.machines.wait(scene.machines.are_well, WRITE_LIMIT)
+    if (after := scene.machines.leading()) != before:
+        scene.audit.violations.append(f"rule 5: machine {after} has replaced the leader on machine {before}")
+
+
+def spinning(scene: Scene) -> None:
+    with bystanders(scene), same_leader(scene):
+        expect(scene, scene.victim, f"python3 -c '{SPINNERS}'", "the busy threads fail")
+
+
+def overloaded(scene: Scene) -> None:
+    with bystanders(scene), same_leader(scene), overload.running(scene.machines.directory):
+        time.sleep(15)
+
+
 def small_frames(scene: Scene) -> None:
     """The victim's large frames reach no other machine. What it has synced must survive its later failure."""
     machines, victim = scene.machines, scene.victim
@@ -270,6 +303,8 @@ SCENARIOS: dict[str, Entry] = {
     "busy-scratch": (Effect.NONE, busy_scratch),
     "busy-decline": (Effect.CRASH, busy_decline),
     "busy-syncs": (Effect.NONE, busy_syncs),
+    "spinning": (Effect.NONE, spinning),
+    "overload": (Effect.NONE, overloaded),
     "small-frames": (Effect.CRASH, small_frames),
     "split-followers": (Effect.NONE, split_followers),
     "wrong-clock": (Effect.NONE, wrong_clock),

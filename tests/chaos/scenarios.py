@@ -7,7 +7,6 @@ from pathlib import Path
 
 import faults
 import gradual
-import overload
 from machines import HERE, STATE, Machines
 from oplog import HOME
 from scene import REPAIR_TIME, Effect, Entry, Scene
@@ -130,11 +129,6 @@ def slow_fsync(scene: Scene) -> None:
         marker.unlink()
 
 
-def overloaded(scene: Scene) -> None:
-    with overload.running(scene.machines.directory):
-        time.sleep(15)
-
-
 # The runner writes witnesses before each of these faults and checks them afterwards.
 SCENARIOS: dict[str, Entry] = {
     "long-cut": (Effect.SILENCE, long_cut),
@@ -145,7 +139,6 @@ SCENARIOS: dict[str, Entry] = {
     "recover": (Effect.SILENCE, recover),
     "flip-bits": (Effect.CRASH, flip_bits),
     "slow-fsync": (Effect.SILENCE, slow_fsync),
-    "overload": (Effect.NONE, overloaded),
     **gradual.SCENARIOS,
 }
 
