@@ -13,12 +13,14 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 # These commands start a session, a server or a long measurement.
 STARTING = {"up", "init", "shell", "ssh", "serve", "csi", "bench", "wait", "login", "help"}
 # Reading these files waits for a job's end, or does not end.
 BLOCKING = {"wait", "kcore", "kmsg", "pagemap", "mem"}
+TOPS = "/kos", "/tmp", "/var/tmp", "/run", "/dev/shm", "/var/log", "/var/lib/kosfs"
 PAGES_MAX = 300
 Found = Iterator[tuple[str, bytes]]
 
@@ -44,11 +46,12 @@ def read(path: str) -> bytes:
     return b"\n".join(found)
 
 
-def files() -> Found:
-    for top in ("/kos", "/tmp", "/var/tmp", "/run", "/dev/shm", "/var/log", "/var/lib/kosfs"):
-        for directory, directories, names in os.walk(top):
-            for path in (directory, *(os.path.join(directory, name) for name in directories + names)):
-                yield path, read(path)
+def files(top: str) -> Found:
+    yield top, read(top)
+    for directory, directories, names in os.walk(top):
+        for name in directories + names:
+            path = os.path.join(directory, name)
+            yield path, read(path)
 
 
 def processes() -> Found:
@@ -104,10 +107,16 @@ def routes(console: str, job: str, directory: str) -> Found:
 def main() -> None:
     prefix, console, job, directory = os.environ.pop("PREFIX"), *sys.argv[1:]
     word = re.compile(re.escape(prefix).encode() + rb"[a-z]+")
-    for source in (files(), processes(), commands(job, directory), routes(console, job, directory)):
-        for place, contents in source:
-            for found in sorted(set(word.findall(contents))):
-                print(found.decode().removeprefix(prefix), "in", place)
+
+    def search(source: Found) -> list[str]:
+        found = ((match, place) for place, contents in source for match in sorted(set(word.findall(contents))))
+        return [f"{match.decode().removeprefix(prefix)} in {place}" for match, place in found]
+
+    sources = [*map(files, TOPS), processes(), commands(job, directory), routes(console, job, directory)]
+    with ThreadPoolExecutor(len(sources)) as pool:
+        for lines in pool.map(search, sources):
+            for line in lines:
+                print(line)
 
 
 if __name__ == "__main__":
