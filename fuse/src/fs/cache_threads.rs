@@ -69,6 +69,7 @@ impl CacheThreads {
                 fs.revalidate_eventual(&caches, &mut seen);
                 fs.report_refused_creates();
                 fs.commit_suspended();
+                fs.retry_unqueued();
             });
         })?;
         Ok(threads)

@@ -10,8 +10,8 @@ use kos_types::{
 
 use super::{Caller, Fs, Name};
 use crate::jobs::{
-    PendingSubmission, SUBMITTED_TTL, SubmitVerdict, check_create, check_file, check_name, is_shared_job_dir,
-    is_temporary_name, not_permitted,
+    AcceptedJob, PendingSubmission, SUBMITTED_TTL, SubmitVerdict, check_create, check_file, check_name,
+    is_shared_job_dir, is_temporary_name, not_permitted,
 };
 
 fn already_submitted() -> Error {
@@ -269,12 +269,31 @@ impl<F: Fabric> Fs<F> {
         let done = match dropped.verdict {
             SubmitVerdict::None => Ok(()),
             SubmitVerdict::Accepted(id) => {
-                self.unlink_submitted(&dropped.name, ino).and_then(|()| self.mark_job_ready(id))
+                self.queue_accepted(AcceptedJob { id, name: dropped.name.clone(), ino })
             }
             SubmitVerdict::Rejected(_) => self.move_to_rejected(&dropped.name, ino),
         };
         if let Err(e) = done {
             kos_types::log!("kos-fuse: job {}: {e}", String::from_utf8_lossy(&dropped.name));
+        }
+    }
+
+    /// Removes an accepted job's file from `jobs/`, and queues the job. The submitter has already seen success, so
+    /// `retry_unqueued` repeats both steps after a failure, unless the job has been removed.
+    fn queue_accepted(&self, job: AcceptedJob) -> Result<()> {
+        let queued = self.unlink_submitted(&job.name, job.ino).and_then(|()| self.mark_job_ready(job.id));
+        if queued.as_ref().is_err_and(|e| e.kind() != Kind::NotFound) {
+            lock(&self.submissions.unqueued).push(job);
+        }
+        queued
+    }
+
+    /// Queues the jobs that an outage has held up. Called once a second.
+    pub(crate) fn retry_unqueued(&self) {
+        let jobs = std::mem::take(&mut *lock(&self.submissions.unqueued));
+        for job in jobs {
+            // The first failure was logged, and the job is now waiting for the next call.
+            drop(self.queue_accepted(job));
         }
     }
 
@@ -461,7 +480,8 @@ impl<F: Fabric> Fs<F> {
             self.withdraw_job(id);
             return Err(after_submission(e));
         }
-        self.mark_job_ready(id).map_err(after_submission)?;
+        self.queue_accepted(AcceptedJob { id, name: to.1.to_vec(), ino: source.ino })
+            .map_err(after_submission)?;
         Ok(true)
     }
 
@@ -499,7 +519,8 @@ impl<F: Fabric> Fs<F> {
             return Err(Error::new(Kind::Exists, "link"));
         }
         let id = self.submit(to.1, ino, &caller.submitter(self.idmapped), caller.umask(), None)?;
-        self.mark_job_ready(id).and_then(|()| self.attr(ino)).map(Some).map_err(after_submission)
+        let queued = self.queue_accepted(AcceptedJob { id, name: to.1.to_vec(), ino });
+        queued.and_then(|()| self.attr(ino)).map(Some).map_err(after_submission)
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) use self::files::{COOKIE_BASE, JobFile, file_of};
 pub(crate) use self::outputs::{OutputHandles, is_output};
 pub(crate) use self::recent::SUBMITTED_TTL;
 pub use self::status::{jobs_table, search_table};
-pub(crate) use self::submissions::{PendingSubmission, PendingSubmissions, SubmitVerdict};
+pub(crate) use self::submissions::{AcceptedJob, PendingSubmission, PendingSubmissions, SubmitVerdict};
 pub(crate) use self::tree::{
     check_create, check_file, check_name, is_shared_job_dir, is_temporary_name, names_ttl, not_permitted,
     own_link_name,

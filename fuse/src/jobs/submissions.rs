@@ -44,6 +44,15 @@ pub(crate) struct PendingSubmission {
     pub(crate) verdict: SubmitVerdict,
 }
 
+/// A job whose file was closed and accepted, and which is not queued yet.
+#[derive(Debug)]
+pub(crate) struct AcceptedJob {
+    pub(crate) id: JobId,
+    /// The name and inode of the file in `jobs/`.
+    pub(crate) name: Vec<u8>,
+    pub(crate) ino: Ino,
+}
+
 /// An entry in the table of pending job submissions. The fields `name` and `closing` are outside the mutex,
 /// so that they can be read without locking the submission.
 struct SubmissionEntry {
@@ -68,6 +77,9 @@ pub(crate) struct PendingSubmissions {
     /// The number of entries in `foreign`. While it is zero, open requests need not lock that list.
     foreign_count: AtomicUsize,
     pub(crate) recent: RecentSubmissions,
+    /// The jobs that an outage kept from being queued. No job is accepted during an outage, so these are at most the
+    /// submissions that were in progress.
+    pub(crate) unqueued: Mutex<Vec<AcceptedJob>>,
 }
 
 impl PendingSubmissions {

@@ -142,6 +142,24 @@ fn queries_about_unsent_directories_survive_a_fence() {
 }
 
 #[test]
+fn job_whose_last_close_meets_a_fence_is_queued() {
+    let outage = Outage::new("buffered");
+    let (mount, program) = (outage.daemon.mount(), Program::start(&outage.second.mem().join("dir")));
+    let accept = "job = os.open('../../jobs/late', os.O_CREAT | os.O_WRONLY, 0o600); \
+                  os.write(job, b'#!/bin/sh'); os.close(os.dup(job))";
+    assert_eq!(program.run(accept), 0);
+    outage.proxy.set_down(true);
+    program.begin("os.close(job)");
+    let read = |file| fs::read_to_string(mount.join(file)).expect("read");
+    wait_for("the fence", || read("sys/events").contains(" fenced "));
+    outage.proxy.set_down(false);
+    assert_eq!(program.result_within(DEADLINE), Some(0));
+    wait_for("the job's end", || read("jobs/by-name/late/status").contains("state = \"done\""));
+    program.finish();
+    assert_eq!(outage.sync_and_stop(), None);
+}
+
+#[test]
 fn unsent_files_reach_the_next_leader() {
     for mode in MODES {
         let mut outage = Outage::new(mode);
