@@ -108,6 +108,19 @@ struct RunningAttempt {
     is_in_doubt: bool,
     /// Whether the scheduler has frozen the attempt, and may have lent its cores to others.
     is_frozen: bool,
+    /// Whether the attempt was asked to terminate.
+    is_terminating: bool,
+}
+
+impl RunningAttempt {
+    /// Whether the top process has exited, but the attempt may use the rest of its grace period.
+    fn is_shutting_down(&self) -> bool {
+        self.is_terminating && self.process.is_shutting_down()
+    }
+
+    fn has_ended(&self) -> bool {
+        is_readable(self.process.pidfd.as_fd()) && !self.is_shutting_down()
+    }
 }
 
 /// Runs the launcher until standard input closes or the agent stalls.
@@ -156,7 +169,9 @@ impl Launcher {
             let mut fds =
                 vec![PollFd::new(&requests, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
             fds.push(self.sandboxes.mounts());
-            fds.extend(self.running.iter().map(|job| PollFd::new(&job.process.pidfd, PollFlags::IN)));
+            // The other attempts are checked after the timeout.
+            let watched = self.running.iter().filter(|job| !job.is_shutting_down());
+            fds.extend(watched.map(|job| PollFd::new(&job.process.pidfd, PollFlags::IN)));
             let oom_event = self.running.iter().filter_map(|job| job.process.oom_event());
             fds.extend(oom_event.map(|oom_event| PollFd::from_borrowed_fd(oom_event, PollFlags::IN)));
             match poll(&mut fds, Some(&SECOND)) {
@@ -164,12 +179,8 @@ impl Launcher {
                 Ok(0) if idle_seconds + 1 >= self.lease.idle_seconds_max() => {
                     return Ok(ShutdownReason::AgentStalled);
                 }
-                Ok(0) => {
-                    idle_seconds += 1;
-                    continue;
-                }
-                other => other?,
-            };
+                ready => idle_seconds += u32::from(ready? == 0),
+            }
             let [has_requests, has_lapsed, mounts_changed] =
                 [0, 1, 2].map(|nth| !fds[nth].revents().is_empty());
             if has_lapsed {
@@ -183,7 +194,7 @@ impl Launcher {
                     job.process.stop(AttemptCommand::Force);
                 }
             }
-            while let Some(at) = self.running.iter().position(|job| is_readable(job.process.pidfd.as_fd())) {
+            while let Some(at) = self.running.iter().position(RunningAttempt::has_ended) {
                 let job = self.running.swap_remove(at);
                 send_event(&mut events, &LauncherEvent::Ended(self.finish(&job)?))?;
                 if job.task.mem_bytes.is_some() {
@@ -255,6 +266,7 @@ impl Launcher {
                         began: Instant::now(),
                         is_in_doubt: false,
                         is_frozen: false,
+                        is_terminating: false,
                     });
                     send_event(events, &began)?;
                 }
@@ -283,6 +295,7 @@ impl Launcher {
                     }
                     let job = &mut self.running[at];
                     job.is_in_doubt &= !resumes;
+                    job.is_terminating |= how == AttemptCommand::Ask;
                     job.is_frozen = how == AttemptCommand::Freeze || job.is_frozen && !resumes;
                     job.process.stop(how);
                 }

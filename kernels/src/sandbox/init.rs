@@ -10,7 +10,9 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, wait};
+use rustix::process::{
+    Pid, Signal, WaitOptions, WaitStatus, kill_process, kill_process_group, test_kill_process_group, wait,
+};
 
 use crate::AttemptCommand;
 use crate::program;
@@ -54,7 +56,8 @@ fn set_of(signals: &[Signal]) -> libc::sigset_t {
 }
 
 /// Handles signals until all programs have exited or one has failed. After SIGTERM, waits for all of them, so
-/// that each can shut down cleanly.
+/// that each can shut down cleanly. SIGTERM ends a shell at once, while its children may still save their state. If that
+/// signal has ended a program, init therefore also waits for the program's process group.
 ///
 /// `tmp` stays open, because its lock shows that the job's `/tmp` is in use.
 ///
@@ -69,6 +72,7 @@ pub(super) fn serve(
     close_others(&mut Vec::from_iter(kept))?;
     let set = set_of(&SIGNALS);
     let (mut outcome, mut is_terminating) = (ExitStatus::default(), false);
+    let mut groups = Vec::new();
     loop {
         let mut info = MaybeUninit::<libc::siginfo_t>::zeroed();
         // SAFETY: `set` is initialized, and the `siginfo_t` buffer outlives the call.
@@ -96,20 +100,32 @@ pub(super) fn serve(
             }
             Some(THAW) => signal_all(Signal::CONT),
             _ => {
-                while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
+                while let Some((pid, status)) = reap_child()? {
                     let Some(at) = programs.iter().position(|&program| program == pid) else { continue };
                     programs.swap_remove(at);
                     if outcome.success() {
                         outcome = ExitStatus::from_raw(status.as_raw());
                     }
-                    if programs.is_empty() || !outcome.success() && !is_terminating {
-                        let (exit, reason) = program::describe_exit(outcome);
-                        error_writer.write_all(reason.as_bytes())?;
-                        return Ok(exit);
+                    if is_terminating && status.terminating_signal() == Some(libc::SIGTERM) {
+                        groups.push(pid);
                     }
+                }
+                groups.retain(|&group| test_kill_process_group(group).is_ok());
+                if programs.is_empty() && groups.is_empty() || !outcome.success() && !is_terminating {
+                    let (exit, reason) = program::describe_exit(outcome);
+                    error_writer.write_all(reason.as_bytes())?;
+                    return Ok(exit);
                 }
             }
         }
+    }
+}
+
+/// Reaps a child that has exited, if there is one.
+fn reap_child() -> io::Result<Option<(Pid, WaitStatus)>> {
+    match wait(WaitOptions::NOHANG) {
+        Err(rustix::io::Errno::CHILD) => Ok(None),
+        reaped => Ok(reaped?),
     }
 }
 

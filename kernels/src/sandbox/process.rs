@@ -68,6 +68,11 @@ impl SandboxProcess {
         }
     }
 
+    /// Whether the children of a shell that SIGTERM has ended are still running. In a full sandbox, init waits for them.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        matches!(self.resources, SandboxResources::Light) && session::is_shutting_down(self.pid)
+    }
+
     /// Moves all threads of a frozen attempt to other cores.
     pub(crate) fn pin(&self, cores: &[usize]) -> io::Result<()> {
         let SandboxResources::Full { group, .. } = &self.resources else { return Ok(()) };

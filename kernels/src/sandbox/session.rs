@@ -57,6 +57,14 @@ pub(super) fn kill_remaining(leader: Pid, leaders: usize) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether SIGTERM has ended the session leader, while other processes of its group are still running.
+pub(super) fn is_shutting_down(leader: Pid) -> bool {
+    let status =
+        waitid(WaitId::Pid(leader), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG);
+    matches!(status, Ok(Some(status)) if status.terminating_signal() == Some(libc::SIGTERM))
+        && members(leader).iter().any(|&(_, group)| group == Some(leader))
+}
+
 /// Returns the live processes of the session, each with its process group.
 fn members(leader: Pid) -> Vec<(Pid, Option<Pid>)> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };

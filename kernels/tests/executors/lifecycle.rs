@@ -57,6 +57,15 @@ pub(crate) fn termination_reaches_all_processes(fixture: &ExecutorFixture) {
         let ended = fixture.end(&deaf);
         assert_eq!((ended.exit, &*ended.reason), (137, "ended by signal 9"));
         assert!(!process_exists(&sleep), "children are left");
+        let mut saving = fixture.script(
+            r#"bash -c "trap 'sleep 1; echo saved; exit' TERM; touch begun; while :; do sleep 0.1; done"; echo unreached"#,
+        );
+        saving.sandbox = sandbox;
+        fixture.start(&saving);
+        wait_for("begin", || saving.cwd.join("begun").exists());
+        fixture.stop(&saving, AttemptCommand::Ask);
+        assert_eq!((fixture.end(&saving).exit, read(&saving.stdout)), (143, "saved\n".into()));
+
         let mut plain = fixture.script(&format!("touch begun; exec sleep {sleep}"));
         plain.sandbox = sandbox;
         fixture.start(&plain);
