@@ -8,7 +8,8 @@ mkdir /tmp/lib
 mount --bind /tmp/lib /var/lib
 for nodes in 1 3; do
     kos up --web off --tier-ram 128M --nodes $nodes --failure-timeout 30
-    "$here/features.sh" mappings mapped_writes job bucket
+    # The suites come first, because the bucket's fetchers keep running and take the emulator's time.
     [ $# = 0 ] || "$here/../suites/run.sh" --running "$@"
+    "$here/features.sh" mappings mapped_writes job bucket
     kos down --wipe
 done

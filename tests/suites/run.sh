@@ -39,7 +39,7 @@ daemon_log=$state/log/fabricd.log
 export GIT_CONFIG_GLOBAL=$tmp/gitconfig
 printf '[safe]\n\tdirectory = *\n[user]\n\tname = t\n\temail = t@t\n' >"$GIT_CONFIG_GLOBAL"
 kos() { timeout --kill-after=10 120 "$target/release/kos" "$@"; }
-up() { kos up --state "$state" --mount "$mount" --tier-ram 256M --nodes "$nodes" && whole=1; }
+up() { kos up --state "$state" --mount "$mount" --tier-ram 256M --nodes "$nodes" ${running:+--web off} && whole=1; }
 # lose_two: what becomes of the nodes 3 and 5 when their machines do
 lose_two() {
     sleep 3
