@@ -22,17 +22,19 @@ use crate::jobs::agent_protocol::{AgentInfo, SITE};
 /// - The remaining arguments: the program's command line.
 ///
 /// If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
-/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds.
+/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds, or with `kos`, until
+/// they are silent for a second.
 ///
 /// `kos` makes the copies (`tools/src/slurm/copy_output.rs`). Where the launcher does not provide it, as in the light
 /// sandbox, `tee` does, which cannot wait for space. Both send SIGURG if output is lost, and the task then fails.
 ///
 /// SIGTERM ends a shell script at once, while the programs that it has started may still save their state. If the job is
 /// being terminated, the wrapper therefore waits for the script's whole process group. Only then does SIGTERM reach the
-/// child `kos_witness`; a SIGTERM that `--signal` asks for goes to the wrapper alone.
+/// child `kos_witness`, and the program, which must not get it twice. A SIGTERM that `--signal` asks for goes to the
+/// wrapper alone, which forwards it.
 ///
 /// The wrapper runs with `bash -p`, so that the submitter's shell settings affect only the program.
-const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3 kos_signalled= kos_lost= kos_copies=() kos_copier=$KOS_COPIER
+const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3 kos_ending= kos_lost= kos_copies=() kos_copier=$KOS_COPIER
 unset KOS_COPIER
 [ -z "$kos_out" ] || [ "$kos_out" != "$kos_err" ] || kos_err='&1'
 prepare() {
@@ -58,10 +60,16 @@ set -m
 "$@" 3>&- 4>&- &
 program=$!
 exec > /dev/null 2>&1 3>&- 4>&-
+set +m
 sleep 2147483647 & kos_witness=$!
-for signal in HUP INT USR1 USR2 TERM; do trap "kos_signalled=yes; kill -$signal $program" $signal; done
+terminate() {
+    kill -KILL "$kos_witness"; wait "$kos_witness"
+    if [ $? = 143 ]; then kos_ending=yes; else kill -TERM "$program"; fi
+    sleep 2147483647 & kos_witness=$!
+}
+trap terminate TERM
+for signal in HUP INT USR1 USR2; do trap "kill -$signal $program" $signal; done
 tell() {
-    kos_signalled=yes
     for kos_step in "${KOS_STEPS:-$KOS_MOUNT/jobs/$KOS_JOB_ID/steps-$KOS_ATTEMPT.${KOS_TASK:-0}}"/running/*; do
         [ ! -e "$kos_step" ] || echo "$kos_steps" >> "$kos_step"
     done
@@ -70,9 +78,9 @@ tell() {
 while kill -0 "$program"; do wait "$program"; done
 wait "$program"; status=$?
 kill -KILL "$kos_witness"; wait "$kos_witness"
-if [ "$?$kos_signalled" = 143yes ]; then while kill -0 -- "-$program"; do sleep 0.05; done; fi
-for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
-while [ "$kos_copier" ] && kill -WINCH "${kos_copies[@]}"; do sleep 0.05; done
+if [ $? = 143 ] || [ "$kos_ending" ]; then while kill -0 -- "-$program"; do sleep 0.05; done; fi
+[ "$kos_copier" ] || for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
+while [ "$kos_copier" ] && kill -WINCH "${kos_copies[@]}"; do sleep 0.02; done
 [ "$status$kos_lost" != 0yes ] || status=74
 exit "$status""#;
 

@@ -105,7 +105,10 @@ pub(super) fn build_task(
         if begins_steps {
             return vec![text(&mount.join("bin/srun")), "--serve".to_owned()];
         }
-        let program = spec.command.unwrap_or_else(|| vec![text(&dir.join("spec"))]);
+        let mut program = spec.command.unwrap_or_else(|| vec![text(&dir.join("spec"))]);
+        if spec.checkpoint.is_some() {
+            replace_shell(&mut program);
+        }
         let actor = ["/bin/bash", "-c", feeder, "actor"].into_iter().filter(|_| spec.actor.is_some());
         let runtime = if spec.is_wasm { wasm(&spec.reads, &spec.writes) } else { Vec::new() };
         let own = program.into_iter().chain(spec.args);
@@ -153,6 +156,20 @@ pub(super) fn build_task(
             door: String::new(),
         }),
     })
+}
+
+/// Makes a shell that runs a single command replace itself with that command, which then receives the job's signals.
+fn replace_shell(program: &mut [String]) {
+    if let [shell, option, line] = program
+        && (&**shell, &**option) == ("/bin/sh", "-c")
+        && !line.trim().contains([';', '&', '|', '(', '\n'])
+        && line
+            .split_whitespace()
+            .next()
+            .is_some_and(|first| first != "exec" && first != "." && !first.contains('='))
+    {
+        *line = format!("exec {}", line.trim());
+    }
 }
 
 fn default_pids(spec: &Spec) -> u32 {
@@ -257,10 +274,14 @@ fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
 /// - for a Slurm job, the mount's `bin/`, so that kosfs's commands override any installed Slurm;
 /// - the submitter's `PATH`, if the job inherits it;
 /// - the system directories.
+///
+/// A job that another job submits already has these parts, so they are not repeated.
 fn path(submitter_env: &[(String, String)], slurm_bin: Option<PathBuf>) -> String {
-    let inherited = value(submitter_env, "PATH").filter(|path| !path.is_empty()).map(str::to_owned);
-    let parts = slurm_bin.map(|dir| text(&dir)).into_iter().chain(inherited).chain([PATH.to_owned()]);
-    parts.collect::<Vec<_>>().join(":")
+    let inherited = value(submitter_env, "PATH").unwrap_or_default();
+    let first = slurm_bin.map(|dir| text(&dir)).filter(|dir| inherited.split(':').next() != Some(dir));
+    let last = if inherited.ends_with(PATH) { "" } else { PATH };
+    let parts = [first.as_deref().unwrap_or_default(), inherited, last];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":")
 }
 
 /// Adds `HOME` and `USER` to the submitter's variables. The job's specification can still override them.

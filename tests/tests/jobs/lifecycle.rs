@@ -172,6 +172,18 @@ fn background_processes_are_killed_when_job_exits() {
 }
 
 #[test]
+fn checkpoint_signal_reaches_the_program_of_a_command_line() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let program = daemon.mem().join("train");
+    fs::write(&program, "trap 'echo saved; exit' USR1; while :; do sleep 0.1; done").expect("write");
+    let spec = format!("command = 'bash {}'\ncheckpoint = 'USR1:3s'\n", program.display());
+    fs::write(jobs.dir.join("line"), spec).expect("submitted");
+    assert_eq!((jobs.wait("line"), jobs.read("line", "stdout")), ("0\n".into(), "saved\n".into()));
+    daemon.stop();
+}
+
+#[test]
 fn job_is_killed_at_time_limit() {
     let mut daemon = Daemon::start();
     let jobs = JobsDir::of(&daemon);

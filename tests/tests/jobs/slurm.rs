@@ -384,6 +384,44 @@ kos cancel 6; kos wait 6; squeue -h"#;
 }
 
 #[test]
+fn array_that_spans_machines_runs_again_without_its_hold_and_its_cancelled_tasks() {
+    let mut daemon = Daemon::with_agents(2);
+    let script = r#"sbatch -Q -N2 -a 1-2%1 --wrap 'echo $SLURM_ARRAY_TASK_ID >> runs; until [ -e go ]; do sleep 0.1; done'
+until [ -e runs ]; do sleep 0.1; done; scontrol hold 1; touch go
+kos wait 2; scontrol release 1; kos wait 1; rm go
+scontrol requeue 1; until [ $(wc -l < runs) = 3 ]; do sleep 0.1; done
+sacct -nP -o JobID,State | sort; kos cancel 1_2; touch go; kos wait 1; cat runs"#;
+    assert_eq!(login(&daemon, script), "1_1|RUNNING\n1_2|PENDING\n1\n2\n1\n");
+    daemon.stop();
+}
+
+#[test]
+fn cancelled_program_gets_sigterm_once() {
+    let mut daemon = Daemon::start();
+    let script = r#"cat > count.py <<'PYTHON'
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]); open("up", "w")
+signal.sigwait([signal.SIGTERM])
+print(2 if signal.sigtimedwait([signal.SIGTERM], 0.3) else 1, end="")
+PYTHON
+for _ in 1 2 3 4 5 6 7 8; do
+    id=$(sbatch --parsable -o count --open-mode=append --wrap 'exec /usr/bin/python3 count.py')
+    until [ -e up ]; do sleep 0.1; done; scancel $id; kos wait $id; rm up
+done; cat count"#;
+    assert_eq!(login(&daemon, script), "11111111");
+    daemon.stop();
+}
+
+#[test]
+fn path_does_not_grow_in_a_chain() {
+    let mut daemon = Daemon::start();
+    let script = r#"sbatch -QW --wrap 'echo $PATH > paths; sbatch -Q --wrap "echo \$PATH >> paths"'
+kos wait 2; wc -l < paths; uniq paths | wc -l"#;
+    assert_eq!(login(&daemon, script), "2\n1\n");
+    daemon.stop();
+}
+
+#[test]
 fn array_whose_elements_fit_on_no_machine_is_split() {
     let mut daemon = Daemon::with_agents(2);
     let script = "cores=$(sinfo -h -N -o %c | sort -n | tail -n1)

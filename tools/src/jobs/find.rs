@@ -58,6 +58,10 @@ pub(crate) fn find_live(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
     {
         return found;
     }
+    // An element has finished, but it waits as a task of an array that runs again.
+    if let Some(task) = array_task(tree, word).filter(|task| !is_over(&task.job)) {
+        return Ok(task);
+    }
     best_match(tree, word, false)?.map_or(found, |job| Ok(whole_job(job)))
 }
 
@@ -80,14 +84,19 @@ fn by_task_id(tree: &JobsDir, id: u64) -> Option<JobRef> {
 }
 
 /// Finds a task from Slurm's notation, in which `12_4` is task 4 of array job 12.
-fn by_array_notation(tree: &JobsDir, word: &str) -> Option<JobRef> {
+fn array_task(tree: &JobsDir, word: &str) -> Option<JobRef> {
     let (id, number) = word.split_once('_')?;
     let job = Some(tree.job(id.parse().ok()?)).filter(|job| job.dir.is_dir())?;
-    let spec = job.public_spec().ok()?;
-    let task = spec.tasks().index(number.parse().ok()?)?;
-    let element = Some(tree.job(job.id + 1 + u64::from(task)))
-        .filter(|own| spec.has_element_jobs() && own.dir.is_dir());
-    Some(element.map_or(JobRef { job, task: Some(task) }, whole_job))
+    let task = job.public_spec().ok()?.tasks().index(number.parse().ok()?)?;
+    Some(JobRef { job, task: Some(task) })
+}
+
+/// Like `array_task`, but prefers the job of an element that spans machines.
+fn by_array_notation(tree: &JobsDir, word: &str) -> Option<JobRef> {
+    let found = array_task(tree, word)?;
+    let element = tree.job(found.job.id + 1 + u64::from(found.task?));
+    let is_job = element.dir.is_dir() && found.job.public_spec().ok()?.has_element_jobs();
+    Some(if is_job { whole_job(element) } else { found })
 }
 
 /// For each job that was selected by name, warns about the user's other unfinished jobs with the same name.

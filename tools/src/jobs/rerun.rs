@@ -8,7 +8,10 @@ use crate::cli::{Failure, Outcome};
 
 pub(super) fn run(args: &Rerun) -> Outcome {
     let tree = JobsDir::open(&args.jobs.place)?;
-    Ok(for_each_job(args.jobs.jobs.iter().map(|name| find(&tree, name)), |job| rerun(job, args.failed)))
+    let mut jobs: Vec<_> = args.jobs.jobs.iter().map(|name| find(&tree, name)).collect();
+    // A job waits only for dependencies that are already queued again, and those have lower IDs.
+    jobs.sort_by_key(|job| job.as_ref().ok().map(|job| job.id));
+    Ok(for_each_job(jobs.into_iter(), |job| rerun(job, args.failed)))
 }
 
 fn rerun(job: &JobHandle, only_failed: bool) -> Outcome<()> {
@@ -17,7 +20,7 @@ fn rerun(job: &JobHandle, only_failed: bool) -> Outcome<()> {
     if !status.has_ended() {
         return Err(refused("it has not finished"));
     }
-    if only_failed && status.count("tasks_done") == status.count("tasks") {
+    if only_failed && status.display("state") == "done" {
         return Err(refused("all its tasks have succeeded"));
     }
     let spec = job.spec()?;

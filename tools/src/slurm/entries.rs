@@ -165,8 +165,12 @@ pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec
             readable(tree, filter.includes_finished)?.into_iter().filter(|job| filter.matches_job(job));
         jobs.for_each(|job| entries.extend(job_entries(tree, job)));
         // An element is listed both as a job and by its array.
+        let tasks: HashSet<_> =
+            entries.iter().filter(|entry| entry.task.is_some()).map(|entry| entry.number).collect();
         let mut elements = HashSet::new();
-        entries.retain(|entry| entry.element.is_none() || elements.insert(entry.number));
+        entries.retain(|entry| {
+            entry.element.is_none() || !tasks.contains(&entry.number) && elements.insert(entry.number)
+        });
     }
     let mut cache = EntryCache::default();
     for &id in &filter.jobs {
@@ -245,15 +249,17 @@ fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEnt
     let (array, has_element_jobs) = (&job.spec(tree).array, job.spec(tree).has_element_jobs());
     let node = status.0.get("node").and_then(|node| Some(node.as_str()?.to_owned()));
     let entry = |index: u64| {
+        let line = lines.get(&index);
+        let field = |at: usize| line.and_then(|line| line.get(at)).copied().unwrap_or_default();
+        // If the array runs again, a task that has not started yet still has the job of its earlier run.
         if has_element_jobs
             && index < started
+            && !matches!(field(1), "ready" | "cancelled")
             && let Ok(element) = tree.job(first + index).status()
             && let Some(entry) = job_entries(tree, element).pop()
         {
             return entry;
         }
-        let line = lines.get(&index);
-        let field = |at: usize| line.and_then(|line| line.get(at)).copied().unwrap_or_default();
         let (state, exit, node) = match line {
             Some(_) => {
                 let node = Some(field(4)).filter(|node| !node.is_empty()).map(str::to_owned);

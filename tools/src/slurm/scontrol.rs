@@ -242,7 +242,12 @@ fn set_hold(job: &JobHandle, is_held: bool) -> SlurmResult {
 fn send_command(tree: &JobsDir, id: &str, command: &str) -> SlurmResult {
     let (mut entries, _) = find(tree, &SlurmFilter { jobs: vec![id], ..SlurmFilter::default() })?;
     if entries.is_empty() {
-        return Err("error: Invalid job id specified".into());
+        let job = id.parse().ok().map(|id| tree.job(id));
+        return match job.filter(|job| job.status().is_ok_and(|status| status.has_ended())) {
+            Some(job) if command == "requeue" => Ok(job.write_ctl("rerun")?),
+            Some(_) => Err(format!("error: job {id} has already finished").into()),
+            None => Err("error: Invalid job id specified".into()),
+        };
     }
     if command == "requeue" && entries.iter().any(|entry| entry.element.is_some()) {
         entries.retain(|entry| entry.state == SlurmState::Running || entry.id() == id);

@@ -61,7 +61,8 @@ pub(super) fn register<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, spe
         let Some(id) = find(txn, job, word, &mut own)? else {
             let of_task =
                 read::id_of(word.as_bytes()).map(|id| read::of_task(&txn.tables, id)).transpose()?;
-            return refused(&of_task.flatten().map_or_else(
+            let in_notation = word.split_once('_').and_then(|(array, _)| read::id_of(array.as_bytes()));
+            return refused(&of_task.flatten().or(in_notation).map_or_else(
                 || "there is no such job".to_owned(),
                 |id| format!("this is a task of job {}; a dependency must name the whole job", id.0),
             ));
@@ -71,16 +72,42 @@ pub(super) fn register<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, spe
         }
         let other = read::job(&txn.tables, id)?;
         if !other.state.is_ended() {
-            txn.tables.put(keys::job_waiter(id, job.id), vec![*how as u8]);
-            if !job.after.contains(&id) {
-                job.after.push(id);
-            }
+            wait_for(txn, job, id, *how);
         } else if !how.allows(other.state) {
             let why = format!("that job's state is {}, so this job would never start", other.state);
             return refused(&why);
         }
     }
     Ok(())
+}
+
+/// Registers the dependencies of a job that has run before. It has met them once, so it waits only for the jobs that are
+/// now running again.
+pub(super) fn register_again<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    job: &mut Job,
+    spec: &Spec,
+) -> Result<()> {
+    if spec.slurm.as_ref().is_some_and(|slurm| slurm.is_singleton) {
+        follow_namesakes(txn, job)?;
+    }
+    let mut own = None;
+    for (how, word) in &spec.after {
+        if let Some(id) = find(txn, job, word, &mut own)?
+            && id < job.id
+            && !read::job(&txn.tables, id)?.state.is_ended()
+        {
+            wait_for(txn, job, id, *how);
+        }
+    }
+    Ok(())
+}
+
+fn wait_for<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, id: JobId, how: DependencyKind) {
+    txn.tables.put(keys::job_waiter(id, job.id), vec![how as u8]);
+    if !job.after.contains(&id) {
+        job.after.push(id);
+    }
 }
 
 /// Makes a job wait for its owner's earlier unfinished jobs of the same name.
@@ -93,8 +120,7 @@ fn follow_namesakes<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) -> Res
         return Err(Error::new(Kind::Invalid, why));
     }
     for other in earlier {
-        txn.tables.put(keys::job_waiter(other.id, job.id), vec![DependencyKind::End as u8]);
-        job.after.push(other.id);
+        wait_for(txn, job, other.id, DependencyKind::End);
     }
     Ok(())
 }

@@ -195,7 +195,7 @@ pub(super) fn end<T: MetadataRead>(
     let may_be_rank = (2..=spec::RANKS_MAX).contains(&job.tasks.total);
     // Parse the job file only if the code below needs the job's settings. Parsing can fail if a different
     // kosfs version accepted the job. If it fails, the task is not retried.
-    let needs_spec = !is_done || job.cancel || may_be_rank;
+    let needs_spec = !is_done || is_cancelled || may_be_rank;
     let spec = if needs_spec { read::spec(&txn.tables, &job).ok() } else { None };
     let is_rank = may_be_rank && spec.as_ref().is_some_and(|spec| spec.ranks.is_some());
     let has_steps = spec.as_ref().and_then(|spec| spec.ranks.as_ref()).is_some_and(|ranks| ranks.has_steps);
@@ -209,6 +209,12 @@ pub(super) fn end<T: MetadataRead>(
         // This task belongs to a distributed job, and other tasks of that job are already waiting to restart.
         // Treat this task as preempted, so that it restarts with them.
         (false, EndCause::Preempted)
+    } else if is_done && is_cancelled && !is_rank && !spec.as_ref().is_some_and(spec::Spec::is_long_running) {
+        // A program that saves a checkpoint on SIGTERM often exits with 0, although its work is unfinished.
+        if !job.cancel {
+            (exit, reason) = (EXIT_CANCELLED, "a task was cancelled");
+        }
+        (false, cause)
     } else {
         (is_done, cause)
     };

@@ -10,7 +10,7 @@ use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, TaskCounts, 
 use super::lifecycle::new_task;
 use super::state::{put_task, recompute_state};
 use super::submit::put;
-use super::{admission, dependencies, read};
+use super::{admission, dependencies, read, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -26,7 +26,7 @@ pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, only_faile
             job.state == JobState::Lost && job.started.is_none(),
             "its job file may be incomplete; submit it again",
         ),
-        (only_failed && job.tasks.done == job.tasks.total, "all its tasks have succeeded"),
+        (only_failed && job.state == JobState::Done, "all its tasks have succeeded"),
     ];
     if let Some((_, why)) = refusals.into_iter().find(|(applies, _)| *applies) {
         return Err(Error::new(Kind::Invalid, format!("cannot rerun job {}: {why}", id.0)));
@@ -35,15 +35,17 @@ pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, only_faile
         return Err(Error::new(Kind::Busy, "the job's dependents are still being updated; try again"));
     }
     admission::admit(txn, &job.submitter)?;
-    // A job that has started has met its dependencies.
     if job.started.is_none() {
         dependencies::register(txn, &mut job, &spec)?;
+    } else {
+        dependencies::register_again(txn, &mut job, &spec)?;
     }
+    let has_unsuccessful_tasks = job.tasks.done < job.tasks.total;
     // The ranks of a distributed job can only run together.
-    requeue_tasks(txn, job, only_failed && spec.ranks.is_none())
+    requeue_tasks(txn, job, only_failed && spec.ranks.is_none() && has_unsuccessful_tasks)
 }
 
-/// Queues the tasks of a finished job again, and forgets their failures.
+/// Queues the tasks of a finished job again, and forgets their failures and any hold.
 ///
 /// The tasks' attempt numbers are not reset. A disconnected worker may still report an attempt of the earlier
 /// run, which must not be mistaken for a new attempt.
@@ -69,6 +71,10 @@ pub(super) fn requeue_tasks<T: MetadataRead>(
     (job.state, job.cancel, job.pause, job.exit, job.failures) = (JobState::Ready, false, false, None, 0);
     (job.submitted, job.started, job.ended) = (txn.now, None, None);
     (job.reason, job.node, job.usage) = (String::new(), String::new(), Usage::default());
+    if let Some(update) = read::stored_update(&txn.tables, &job)? {
+        let released = String::from_utf8_lossy(&update).replace(spec::HOLD_UPDATE, "");
+        txn.put_xattr(job.dir, spec::UPDATE_ATTRIBUTE, released.as_bytes());
+    }
     recompute_state(&mut job);
     txn.tables.put(keys::job_active(job.id), Vec::new());
     put(txn, job)

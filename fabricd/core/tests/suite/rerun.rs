@@ -46,6 +46,36 @@ fn job_that_never_started_still_needs_its_dependencies() {
 }
 
 #[test]
+fn job_that_has_run_waits_for_a_dependency_that_runs_again() {
+    let mut fs = start();
+    let first = queue_job(&mut fs, "first", "").expect("queued").id;
+    let second = queue_job(&mut fs, "second", "--afterok=first").expect("queued").id;
+    run_task(&mut fs, first, 0, 0);
+    run_task(&mut fs, second, 0, 0);
+    assert_eq!(rerun(&mut fs, second, false).expect("reruns").state, JobState::Ready);
+    run_task(&mut fs, second, 0, 0);
+    rerun(&mut fs, first, false).expect("reruns");
+    assert_eq!(rerun(&mut fs, second, false).expect("reruns").state, JobState::Waiting);
+    run_task(&mut fs, first, 0, 0);
+    assert_eq!(run_task(&mut fs, second, 0, 0).state, JobState::Done);
+}
+
+#[test]
+fn cancelled_task_has_not_succeeded_although_it_exits_with_0() {
+    for (cancels_all, state) in [(false, JobState::Failed), (true, JobState::Cancelled)] {
+        let mut fs = start();
+        let id = queue_job(&mut fs, "array", "--array=2").expect("queued").id;
+        run_task(&mut fs, id, 0, 0);
+        begin_task(&mut fs, id, 1).expect("starts");
+        run(&mut fs, if cancels_all { JobOp::Cancel(id) } else { JobOp::CancelTask(id, 1) })
+            .expect("cancels");
+        let ended = end_task(&mut fs, id, (1, 1), 0, EndCause::Exited).expect("ends");
+        assert_eq!((ended.state, ended.tasks.done), (state, 1));
+        assert_eq!(rerun(&mut fs, id, true).expect("reruns").tasks.requeued, 1);
+    }
+}
+
+#[test]
 fn ranks_run_again_together() {
     let mut fs = start();
     let id = queue_job(&mut fs, "ranks", "--ranks=2").expect("queued").id;

@@ -12,6 +12,7 @@ use crate::slurm::error::print_slurm_error;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -23,6 +24,10 @@ const TICK: Duration = Duration::from_millis(50);
 /// The number of `TICK` intervals between two checks for signal requests and for the end of the job.
 const TICKS_PER_CHECK: u64 = 5;
 const TICKS_PER_WARNING: u64 = 20;
+/// The number of `TICK` intervals between two checks for lost nodes, while the job is being terminated.
+const TICKS_PER_NODE_CHECK: u64 = 20;
+/// The exit status of a task whose node is lost.
+const LOST: u8 = 128 + 9;
 /// The maximum run time that one iteration of the control loop adds to the step. A longer iteration means
 /// that the job was suspended, which must not count towards the time limit.
 const TICK_MAX: Duration = Duration::from_secs(1);
@@ -49,6 +54,8 @@ struct Supervisor<'a> {
     step: &'a RunningStep,
     limits: StepLimits,
     nodes: Vec<Sender<Control>>,
+    /// The rank of each task, and the index of its node in the job.
+    ranks: Vec<(u32, usize)>,
     unread_bytes: Arc<AtomicUsize>,
     ran_ms: AtomicU64,
     /// How long the step may run, in milliseconds, before its tasks are terminated.
@@ -65,8 +72,8 @@ pub(crate) fn run(
 ) -> io::Result<u8> {
     let signals = SignalsInfo::new([SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2, SIGTERM, SIGWINCH])?;
     let tasks = || launches.iter().flat_map(|launch| &launch.tasks);
-    let (count, has_terminal) =
-        (tasks().count(), tasks().any(|task| matches!(task.input, Input::Terminal(_))));
+    let has_terminal = tasks().any(|task| matches!(task.input, Input::Terminal(_)));
+    let mut ranks = Vec::new();
     let _raw_mode = if has_terminal { RawMode::enter()? } else { None };
     let ((event, events), mut nodes, mut readers) = (mpsc::sync_channel(EVENTS_MAX), Vec::new(), Vec::new());
     for (share, launch) in step.record.shares.iter().zip(launches) {
@@ -75,6 +82,7 @@ pub(crate) fn run(
             readers.push(control.clone());
         }
         nodes.push(control);
+        ranks.extend(launch.tasks.iter().map(|task| (task.rank, share.node)));
         if job.local_node == Some(share.node) {
             spawn(move || tasks::run(launch, &controls, event))?;
         } else {
@@ -89,13 +97,13 @@ pub(crate) fn run(
     let deadline_ms = AtomicU64::new(limits.time_secs.map_or(u64::MAX, |secs| secs * 1000));
     let (ran_ms, is_terminated) = Default::default();
     let supervisor =
-        &Supervisor { job, step, limits, nodes, unread_bytes, ran_ms, deadline_ms, is_terminated };
+        &Supervisor { job, step, limits, nodes, ranks, unread_bytes, ran_ms, deadline_ms, is_terminated };
     // Use two threads, so that signals and limits still work while a write of output blocks.
     thread::scope(|scope| {
         let (_running, finished) = mpsc::channel();
-        let control = move || report_failure(supervisor.control(signals, &finished), &event);
+        let control = move || report_failure(supervisor.control(signals, &finished, &event), &event);
         thread::Builder::new().spawn_scoped(scope, control)?;
-        supervisor.collect(events, output, count)
+        supervisor.collect(events, output)
     })
 }
 
@@ -160,9 +168,10 @@ fn forward_input(nodes: &[Sender<Control>], unread_bytes: &AtomicUsize) {
 
 impl Supervisor<'_> {
     /// Handles the nodes' events until all tasks have exited.
-    fn collect(&self, events: Receiver<Event>, mut output: StepOutput, mut running: usize) -> io::Result<u8> {
+    fn collect(&self, events: Receiver<Event>, mut output: StepOutput) -> io::Result<u8> {
+        let mut running: BTreeSet<u32> = self.ranks.iter().map(|&(rank, _)| rank).collect();
         let (mut highest, mut written) = (0, Ok(()));
-        while running > 0 {
+        while !running.is_empty() {
             match events.recv().map_err(io::Error::other)? {
                 Event::Output { rank, stream, bytes } => {
                     written = written.and_then(|()| output.write(rank, stream, &bytes));
@@ -171,15 +180,17 @@ impl Supervisor<'_> {
                 Event::Warning(_) if written.is_err() => {}
                 Event::Warning(why) => print_slurm_error("srun", &format!("error: {why}")),
                 Event::Failed(why) => return Err(io::Error::other(why)),
+                Event::Exited { rank, .. } if !running.contains(&rank) => {}
                 Event::Exited { rank, status } => {
                     written = written.and_then(|()| output.finish(rank));
-                    (running, highest) = (running - 1, highest.max(status));
+                    running.remove(&rank);
+                    highest = highest.max(status);
                     let wait = if status != 0 && self.limits.ends_on_failure {
                         Some(0)
                     } else {
                         self.limits.wait_secs
                     };
-                    if let Some(secs) = wait.filter(|_| running > 0) {
+                    if let Some(secs) = wait.filter(|_| !running.is_empty()) {
                         self.deadline_ms.fetch_min(self.ran_ms.load(SeqCst) + secs * 1000, SeqCst);
                     }
                 }
@@ -202,14 +213,30 @@ impl Supervisor<'_> {
     }
 
     /// Forwards signals and enforces the deadline, until the channel `finished` closes.
-    fn control(&self, mut signals: SignalsInfo<WithRawSiginfo>, finished: &Receiver<()>) -> io::Result<()> {
+    fn control(
+        &self,
+        mut signals: SignalsInfo<WithRawSiginfo>,
+        finished: &Receiver<()>,
+        events: &SyncSender<Event>,
+    ) -> io::Result<()> {
         let (mut last, mut ticks, mut kill_ms) = (Instant::now(), 0_u64, None);
         let mut warning = None;
+        let (mut is_job_ending, mut lost) = (false, Vec::new());
         while finished.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
             let tick_ms = last.elapsed().min(TICK_MAX).as_millis() as u64;
             let ran_ms = self.ran_ms.fetch_add(tick_ms, SeqCst) + tick_ms;
             (last, ticks) = (Instant::now(), ticks + 1);
-            signals.pending().for_each(|signal| self.forward(&signal));
+            for signal in signals.pending() {
+                is_job_ending |= signal.si_signo == SIGTERM;
+                self.forward(&signal);
+            }
+            if is_job_ending && ticks % TICKS_PER_NODE_CHECK == 0 {
+                // These ranks were found at the previous check, so their last messages have arrived by now.
+                for rank in std::mem::replace(&mut lost, self.ranks_of_ended_nodes()?) {
+                    // Ignore a failed send, which means that the step has already ended.
+                    drop(events.send(Event::Exited { rank, status: LOST }));
+                }
+            }
             if ran_ms >= self.deadline_ms.load(SeqCst) && !self.is_terminated.swap(true, SeqCst) {
                 self.signal(SIGTERM);
                 kill_ms = Some(ran_ms + GRACE_MS);
@@ -246,6 +273,17 @@ impl Supervisor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the ranks whose nodes no longer take part in the job. A lost node cannot report their exits.
+    fn ranks_of_ended_nodes(&self) -> io::Result<Vec<u32>> {
+        if self.job.hosts.len() == 1 {
+            return Ok(Vec::new());
+        }
+        let tasks = self.job.job.read("tasks")?;
+        let has_ended =
+            |node| self.job.local_node != Some(node) && !tasks.contains(&format!("\n{node}\trunning\t"));
+        Ok(self.ranks.iter().filter(|&&(_, node)| has_ended(node)).map(|&(rank, _)| rank).collect())
     }
 
     fn forward(&self, signal: &libc::siginfo_t) {
