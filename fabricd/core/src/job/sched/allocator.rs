@@ -46,12 +46,12 @@ pub(super) struct NodeAllocator<'a> {
     ranked: BTreeSet<(i128, usize)>,
     largest: ResourceVector,
     reservations: Vec<PlacedReservation<'a>>,
-    /// The number of tasks for each user, job name and node. Maintained only if some job has affinity or
+    /// The number of tasks for each job name and node. Maintained only if some job has affinity or
     /// anti-affinity rules.
-    tasks_by_name: BTreeMap<(u32, &'a str, usize), i32>,
-    /// Tracks which jobs are barred from which nodes by anti-affinity rules. The key is `(user, job name, node)`.
-    /// The value counts the user's tasks on that node that refuse to share a node with the named job.
-    anti_affinity: BTreeMap<(u32, &'a str, usize), i32>,
+    tasks_by_name: BTreeMap<(&'a str, usize), i32>,
+    /// Tracks which jobs are barred from which nodes by anti-affinity rules. The key is `(job name, node)`.
+    /// The value counts the tasks on that node that refuse to share a node with the named job.
+    anti_affinity: BTreeMap<(&'a str, usize), i32>,
     has_affinity_rules: bool,
     /// The number of tasks that occupy each port of each node.
     host_ports: BTreeMap<(u16, usize), i32>,
@@ -193,9 +193,9 @@ impl<'a> NodeAllocator<'a> {
             *self.host_ports.entry((port, node)).or_default() += tasks;
         }
         if self.has_affinity_rules {
-            *self.tasks_by_name.entry((request.uid, &request.name, node)).or_default() += tasks;
+            *self.tasks_by_name.entry((&request.name, node)).or_default() += tasks;
             for name in &request.constraints.apart {
-                *self.anti_affinity.entry((request.uid, name, node)).or_default() += tasks;
+                *self.anti_affinity.entry((name, node)).or_default() += tasks;
             }
         }
     }
@@ -247,8 +247,8 @@ impl<'a> NodeAllocator<'a> {
     /// much of the task's input is cached there. The second value breaks ties: it counts the node's tasks
     /// that match the job's affinity rules.
     fn affinity(&self, request: &SchedRequest, data: &[CachedInput], node: usize) -> (u64, i32) {
-        let names = request.constraints.together.iter();
-        let colocated = names.filter_map(|name| self.tasks_by_name.get(&(request.uid, name, node)));
+        let colocated =
+            request.constraints.together.iter().filter_map(|name| self.tasks_by_name.get(&(name, node)));
         (data.get(node).map_or(0, |cached| cached.score()), colocated.sum())
     }
 
@@ -269,9 +269,8 @@ impl<'a> NodeAllocator<'a> {
     /// the node must satisfy the task's placement constraints.
     pub(super) fn admits(&self, request: &SchedRequest, node: usize, free: ResourceVector) -> bool {
         let (constraints, labels) = (&request.constraints, &self.nodes[node].labels);
-        let none = |counts: &BTreeMap<_, i32>, name| {
-            counts.get(&(request.uid, name, node)).is_none_or(|count| *count == 0)
-        };
+        let none =
+            |counts: &BTreeMap<_, i32>, name| counts.get(&(name, node)).is_none_or(|count| *count == 0);
         self.needs(request, node).fits(&free)
             && constraints.labels.iter().all(|label| labels.contains(label))
             && !constraints.avoid.iter().any(|label| labels.contains(label))

@@ -183,20 +183,6 @@ fn anti_affinity_separates_tasks() {
 }
 
 #[test]
-fn anti_affinity_names_only_the_users_own_jobs() {
-    // One of the two jobs avoids the other.
-    for (avoiding, avoided) in [(0, "job2"), (1, "job1")] {
-        for (uid, second_runs) in [(1000, (1000, 2000)), (1001, (100, 1100))] {
-            let mut requests =
-                [SchedRequest { uid: 1000, ..request(1, 1, 0) }, SchedRequest { uid, ..request(2, 1, 100) }];
-            requests[avoiding].constraints.apart.push(avoided.into());
-            let loads = requests.map(|request| load(request, 1000));
-            assert_eq!(run("policy = 'fifo'", 4, &loads), [(0, 1000), second_runs]);
-        }
-    }
-}
-
-#[test]
 fn exclusive_task_waits_for_the_whole_node_and_keeps_it() {
     let mut exclusive = request(2, 1, 100);
     exclusive.constraints.takes_all_cores = true;
