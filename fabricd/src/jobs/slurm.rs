@@ -22,8 +22,7 @@ use crate::jobs::agent_protocol::{AgentInfo, SITE};
 /// - The remaining arguments: the program's command line.
 ///
 /// If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
-/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds, or with `kos`, until
-/// they are silent for a second.
+/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds.
 ///
 /// `kos` makes the copies (`tools/src/slurm/copy_output.rs`). Where the launcher does not provide it, as in the light
 /// sandbox, `tee` does, which cannot wait for space. Both send SIGURG if output is lost, and the task then fails.
@@ -79,8 +78,8 @@ while kill -0 "$program"; do wait "$program"; done
 wait "$program"; status=$?
 kill -KILL "$kos_witness"; wait "$kos_witness"
 if [ $? = 143 ] || [ "$kos_ending" ]; then while kill -0 -- "-$program"; do sleep 0.05; done; fi
-[ "$kos_copier" ] || for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
-while [ "$kos_copier" ] && kill -WINCH "${kos_copies[@]}"; do sleep 0.02; done
+for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
+while [ "$kos_copier" ] && kill -WINCH "${kos_copies[@]}"; do sleep 0.05; done
 [ "$status$kos_lost" != 0yes ] || status=74
 exit "$status""#;
 

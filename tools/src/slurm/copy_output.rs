@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -24,10 +24,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The retries after which a write is given up. They take one minute.
 const RETRIES_MAX: u32 = 120;
-/// After the job's program has ended, its leftover processes may write for this long.
-const LINGER_MAX: Duration = Duration::from_secs(5);
-/// A leftover process that is silent for this long does not keep the job running.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 struct Destination<W> {
     file: W,
@@ -57,10 +53,10 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Copies until the pipe is closed. SIGWINCH says that the job's program has ended.
+/// Copies until the pipe is closed. After SIGWINCH, copies only what the pipe already holds.
 pub(super) fn run(path: &str) -> io::Result<()> {
-    let has_ended = Arc::new(AtomicBool::new(false));
-    signal_hook::flag::register(signal_hook::consts::SIGWINCH, Arc::clone(&has_ended))?;
+    let is_last = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(signal_hook::consts::SIGWINCH, Arc::clone(&is_last))?;
     let (stdin, mut chunk, mut is_reported) = (io::stdin(), vec![0; CHUNK_BYTES], false);
     let mut report = |e: &io::Error| {
         if std::mem::replace(&mut is_reported, true) {
@@ -73,15 +69,9 @@ pub(super) fn run(path: &str) -> io::Result<()> {
     let mut named = file.map(|file| Destination { file, retries: 0 });
     let mut own = Destination { file: File::from(io::stdout().as_fd().try_clone_to_owned()?), retries: 0 };
     let pause = || thread::sleep(RETRY_DELAY);
-    let (mut ended, mut last_output) = (None, Instant::now());
     loop {
-        if has_ended.load(Ordering::SeqCst) {
-            ended.get_or_insert_with(Instant::now);
-        }
-        let deadline = ended.map(|ended| (last_output.max(ended) + SILENCE_MAX).min(ended + LINGER_MAX));
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let timeout = left.map(Timespec::try_from).transpose().map_err(io::Error::other)?;
-        match poll(&mut [PollFd::new(&stdin, PollFlags::IN)], timeout.as_ref()) {
+        let is_last = is_last.load(Ordering::SeqCst);
+        match poll(&mut [PollFd::new(&stdin, PollFlags::IN)], is_last.then(Timespec::default).as_ref()) {
             Err(Errno::INTR) => continue,
             Ok(0) => return Ok(()),
             ready => ready?,
@@ -95,10 +85,9 @@ pub(super) fn run(path: &str) -> io::Result<()> {
         // its errors do not fail the job.
         own.retries = own.retries.max(named.as_ref().map_or(0, |named| named.retries));
         drop(own.write(&chunk[..len], pause));
-        if len == 0 || left == Some(Duration::ZERO) {
+        if len == 0 || is_last {
             return Ok(());
         }
-        last_output = Instant::now();
     }
 }
 
