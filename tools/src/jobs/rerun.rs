@@ -20,7 +20,7 @@ fn rerun(job: &JobHandle, only_failed: bool) -> Outcome<()> {
     if !status.has_ended() {
         return Err(refused("it has not finished"));
     }
-    if only_failed && status.display("state") == "done" {
+    if only_failed && status.count("tasks_done") == status.count("tasks") {
         return Err(refused("all its tasks have succeeded"));
     }
     let spec = job.spec()?;

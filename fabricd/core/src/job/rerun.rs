@@ -26,7 +26,7 @@ pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, only_faile
             job.state == JobState::Lost && job.started.is_none(),
             "its job file may be incomplete; submit it again",
         ),
-        (only_failed && job.state == JobState::Done, "all its tasks have succeeded"),
+        (only_failed && job.tasks.done == job.tasks.total, "all its tasks have succeeded"),
     ];
     if let Some((_, why)) = refusals.into_iter().find(|(applies, _)| *applies) {
         return Err(Error::new(Kind::Invalid, format!("cannot rerun job {}: {why}", id.0)));
@@ -40,9 +40,8 @@ pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, only_faile
     } else {
         dependencies::register_again(txn, &mut job, &spec)?;
     }
-    let has_unsuccessful_tasks = job.tasks.done < job.tasks.total;
     // The ranks of a distributed job can only run together.
-    requeue_tasks(txn, job, only_failed && spec.ranks.is_none() && has_unsuccessful_tasks)
+    requeue_tasks(txn, job, only_failed && spec.ranks.is_none())
 }
 
 /// Queues the tasks of a finished job again, and forgets their failures and any hold.
