@@ -40,7 +40,7 @@ impl<F: Fabric> Fs<F> {
     /// Commits a file's buffered writes, if necessary, at a close or before an unlock.
     ///
     /// The mount inside the daemon leaves the commit to the flusher, with two exceptions:
-    /// - The file has `release` consistency, and other mounts exist.
+    /// - Other mounts exist. A recall discards the writes that it cannot flush, and `release` consistency has no recalls.
     /// - The file was truncated. Any sync would make the truncation durable without the new contents.
     ///
     /// A client mount always commits, for two reasons:
@@ -48,10 +48,7 @@ impl<F: Fabric> Fs<F> {
     /// - If the mount lost its session, the writes could be committed late. They could then change the file
     ///   in the middle of the next lock holder's transaction.
     pub(crate) fn commit_on_release(&self, ino: Ino) -> Result<()> {
-        if self.is_client_mount
-            || self.fabric.shared() && self.consistency(ino) == Consistency::Release
-            || self.files.was_resized(ino)
-        {
+        if self.is_client_mount || self.fabric.shared() || self.files.was_resized(ino) {
             return self.commit(ino);
         }
         self.files.flush_soon(ino);

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use kos_tests::second_mount::SecondMount;
 use kos_tests::{Daemon, Rng, is_mounted, wait_for};
 use rustix::fs::XattrFlags;
 
@@ -103,6 +104,23 @@ fn node_recovers_after_disk_is_filled_externally() {
     for (path, number) in [(&kept, 1), (&late, 2)] {
         assert!(fs::read(path).expect("read") == contents(number), "{number}");
     }
+    daemon.stop();
+}
+
+/// A recall by the other mount would discard the writes, so `close` must not have succeeded.
+#[test]
+fn close_reports_a_full_disk_while_another_mount_exists() {
+    let mut daemon = Daemon::on_disk(DISK_BYTES);
+    let second = SecondMount::mount(&daemon);
+    let path = daemon.mem().join("late");
+    let mut file = File::create(&path).expect("create");
+    file.write_all(&contents(2)).expect("free space");
+    let foreign = fill(&daemon);
+    assert_eq!(crate::errors::close(file).expect_err("the disk is full").kind(), ErrorKind::StorageFull);
+    fs::remove_file(foreign).expect("remove");
+    wait_for("the flush", || File::open(&path).and_then(|file| file.sync_all()).is_ok());
+    assert!(fs::read(second.mem().join("late")).expect("read") == contents(2));
+    second.umount(false);
     daemon.stop();
 }
 

@@ -36,7 +36,7 @@ fn flush_errors_are_reported_once() {
 }
 
 /// Closes a file and returns the result of close(2), which dropping a `File` discards.
-fn close(file: File) -> io::Result<()> {
+pub(crate) fn close(file: File) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the standard library hides the error of close")]
     // SAFETY: the descriptor was owned by `file` alone and is not used after this.
     let closed = unsafe { libc::close(file.into_raw_fd()) };
