@@ -63,15 +63,9 @@ impl Ranks {
     }
 
     /// Sets the variables for a multi-node Slurm script, which starts its own tasks with `srun`.
-    pub(super) fn script_variables(
-        &self,
-        slurm: &Slurm,
-        counts_tasks: bool,
-        dir: &Path,
-        mut set: impl FnMut(&str, String),
-    ) {
+    pub(super) fn script_variables(&self, slurm: &Slurm, dir: &Path, mut set: impl FnMut(&str, String)) {
         set("KOS_STEPS", dir.join(format!("steps-{}", self.attempt)).to_string_lossy().into_owned());
-        if counts_tasks {
+        if slurm.asks_for_tasks() {
             set("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node().to_string());
         }
         let (most, more) = (slurm.tasks_per_node(), slurm.ntasks() % slurm.nodes());

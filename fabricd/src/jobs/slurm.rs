@@ -9,7 +9,7 @@ use kos_kernels::Attempt;
 use kos_types::{Job, Time};
 
 use super::slurm_scripts::SLURM_COMMANDS;
-use crate::jobs::agent_protocol::{AgentInfo, SITE};
+use crate::jobs::agent_protocol::AgentInfo;
 
 /// A bash wrapper that runs a program and copies its stdout and stderr to files. Its arguments are:
 ///
@@ -102,12 +102,6 @@ pub(super) struct SlurmAttempt<'a> {
 }
 
 impl SlurmAttempt<'_> {
-    /// Whether the script is told its number of tasks. Lightning starts its own processes only if it is not. The `srun`
-    /// of release 0.3.0 always needs the number.
-    pub(super) fn counts_tasks(&self) -> bool {
-        self.options.asks_for_tasks() || !self.worker.features.iter().any(|feature| feature == SITE)
-    }
-
     /// Sets the environment variables that Slurm provides to every batch script.
     pub(super) fn variables(&self, spec: &Spec, mut set: impl FnMut(&str, String)) {
         let Self { options, job, attempt, .. } = self;
@@ -117,7 +111,8 @@ impl SlurmAttempt<'_> {
         let (ntasks, cpus) = (options.ntasks(), spec.cores().unwrap_or(1));
         all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.task_job_id(attempt.task).0);
         all(&["SLURM_JOB_NAME"], &String::from_utf8_lossy(&job.name));
-        if self.counts_tasks() {
+        // Lightning starts its own processes only if the number of tasks is not set.
+        if options.asks_for_tasks() {
             all(&["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE"], &ntasks);
         }
         all(&["SLURM_TASKS_PER_NODE"], &ntasks);

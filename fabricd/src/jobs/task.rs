@@ -350,7 +350,6 @@ fn system_variables(
             }
         }
     }
-    let counts_tasks = slurm.as_ref().is_some_and(SlurmAttempt::counts_tasks);
     if let Some(slurm) = slurm {
         // Scripts rely on this, as in `cd $TMPDIR` and `rm -r $TMPDIR/*`.
         if value(&spec.env, "TMPDIR").is_none() {
@@ -369,7 +368,7 @@ fn system_variables(
         };
         let has_steps = spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
         match spec.slurm.as_ref().filter(|_| has_steps) {
-            Some(slurm) => ranks.script_variables(slurm, counts_tasks, dir, set),
+            Some(slurm) => ranks.script_variables(slurm, dir, set),
             None => ranks.variables(job, attempt.task, set),
         }
     }

@@ -266,34 +266,35 @@ impl<F: Fabric> Fs<F> {
     /// Acts on the result of a job file's validation. If the file was accepted, it is removed from `jobs/`
     /// and its job becomes ready to run. If it was rejected, it moves to `rejected/`.
     fn apply_verdict(&self, ino: Ino, dropped: &PendingSubmission) {
-        let done = match dropped.verdict {
-            SubmitVerdict::None => Ok(()),
-            SubmitVerdict::Accepted(id) => {
-                self.queue_accepted(AcceptedJob { id, name: dropped.name.clone(), ino })
+        match dropped.verdict {
+            SubmitVerdict::None => {}
+            SubmitVerdict::Accepted(id) => self.queue_accepted(AcceptedJob::new(id, &dropped.name, ino)),
+            SubmitVerdict::Rejected(_) => {
+                if let Err(e) = self.move_to_rejected(&dropped.name, ino) {
+                    kos_types::log!("kos-fuse: job {}: {e}", String::from_utf8_lossy(&dropped.name));
+                }
             }
-            SubmitVerdict::Rejected(_) => self.move_to_rejected(&dropped.name, ino),
-        };
-        if let Err(e) = done {
-            kos_types::log!("kos-fuse: job {}: {e}", String::from_utf8_lossy(&dropped.name));
         }
     }
 
-    /// Removes an accepted job's file from `jobs/`, and queues the job. The submitter has already seen success, so
-    /// `retry_unqueued` repeats both steps after a failure, unless the job has been removed.
-    fn queue_accepted(&self, job: AcceptedJob) -> Result<()> {
+    /// Removes an accepted job's file from `jobs/`, and queues the job. After a failure, `retry_unqueued` repeats both
+    /// steps unless the job has been removed, so the submitter gets no error.
+    fn queue_accepted(&self, mut job: AcceptedJob) {
         let queued = self.unlink_submitted(&job.name, job.ino).and_then(|()| self.mark_job_ready(job.id));
-        if queued.as_ref().is_err_and(|e| e.kind() != Kind::NotFound) {
+        let Err(e) = queued else { return };
+        if job.last_error.replace(e.kind()) != Some(e.kind()) {
+            kos_types::log!("kos-fuse: cannot queue job {}: {e}", job.id.0);
+        }
+        if e.kind() != Kind::NotFound {
             lock(&self.submissions.unqueued).push(job);
         }
-        queued
     }
 
     /// Queues the jobs that an outage has held up. Called once a second.
     pub(crate) fn retry_unqueued(&self) {
         let jobs = std::mem::take(&mut *lock(&self.submissions.unqueued));
         for job in jobs {
-            // The first failure was logged, and the job is now waiting for the next call.
-            drop(self.queue_accepted(job));
+            self.queue_accepted(job);
         }
     }
 
@@ -480,8 +481,7 @@ impl<F: Fabric> Fs<F> {
             self.withdraw_job(id);
             return Err(after_submission(e));
         }
-        self.queue_accepted(AcceptedJob { id, name: to.1.to_vec(), ino: source.ino })
-            .map_err(after_submission)?;
+        self.queue_accepted(AcceptedJob::new(id, to.1, source.ino));
         Ok(true)
     }
 
@@ -519,8 +519,8 @@ impl<F: Fabric> Fs<F> {
             return Err(Error::new(Kind::Exists, "link"));
         }
         let id = self.submit(to.1, ino, &caller.submitter(self.idmapped), caller.umask(), None)?;
-        let queued = self.queue_accepted(AcceptedJob { id, name: to.1.to_vec(), ino });
-        queued.and_then(|()| self.attr(ino)).map(Some).map_err(after_submission)
+        self.queue_accepted(AcceptedJob::new(id, to.1, ino));
+        Ok(Some(attr))
     }
 }
 

@@ -51,6 +51,14 @@ pub(crate) struct AcceptedJob {
     /// The name and inode of the file in `jobs/`.
     pub(crate) name: Vec<u8>,
     pub(crate) ino: Ino,
+    /// Why the last attempt to queue the job failed. An error that repeats is logged only once.
+    pub(crate) last_error: Option<Kind>,
+}
+
+impl AcceptedJob {
+    pub(crate) fn new(id: JobId, name: &[u8], ino: Ino) -> Self {
+        Self { id, name: name.to_vec(), ino, last_error: None }
+    }
 }
 
 /// An entry in the table of pending job submissions. The fields `name` and `closing` are outside the mutex,

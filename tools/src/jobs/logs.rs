@@ -26,6 +26,17 @@ fn select(tree: &JobsDir, word: &str, args: &Logs) -> Outcome<JobRef> {
         }
         None => task,
     };
+    // A job that this version cannot parse still has its output files.
+    if task.is_none()
+        && !args.label
+        && let Ok(spec) = job.public_spec()
+        && spec.has_element_jobs()
+    {
+        let (id, first) = (job.id, spec.tasks().number(0));
+        return Err(Failure::new(format!(
+            "each element of job {id} has its own output; name one, as in `kos logs {id}_{first}`"
+        )));
+    }
     Ok(JobRef { job, task })
 }
 

@@ -21,7 +21,10 @@ fn rerun(job: &JobHandle, only_failed: bool) -> Outcome<()> {
         return Err(refused("it has not finished"));
     }
     if only_failed && status.count("tasks_done") == status.count("tasks") {
-        return Err(refused("all its tasks have succeeded"));
+        return Err(refused(match &*status.display("state") {
+            "done" => "all its tasks have succeeded",
+            _ => "it was stopped, but all its tasks exited with 0; rerun it without --failed",
+        }));
     }
     let spec = job.spec()?;
     if spec.is_long_running() {

@@ -231,8 +231,13 @@ impl Supervisor<'_> {
                 self.forward(&signal);
             }
             if is_job_ending && ticks % TICKS_PER_NODE_CHECK == 0 {
+                // An error must not end the step, whose tasks may be saving their state. The next check tries again.
+                let ended = self.ranks_of_ended_nodes().unwrap_or_else(|e| {
+                    print_slurm_error("srun", &format!("error: cannot check for lost nodes: {e}"));
+                    Vec::new()
+                });
                 // These ranks were found at the previous check, so their last messages have arrived by now.
-                for rank in std::mem::replace(&mut lost, self.ranks_of_ended_nodes()?) {
+                for rank in std::mem::replace(&mut lost, ended) {
                     // Ignore a failed send, which means that the step has already ended.
                     drop(events.send(Event::Exited { rank, status: LOST }));
                 }
