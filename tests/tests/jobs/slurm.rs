@@ -372,14 +372,14 @@ echo $SLURM_ARRAY_JOB_ID $SLURM_JOB_ID $WORD $(srun printenv SLURM_ARRAY_TASK_ID
 [ $SLURM_ARRAY_TASK_ID != 4 ]
 JOB
 WORD=w sbatch -Q train.sh; sbatch -QW -d afternotok:1 -o after --wrap 'cat slurm-1_*.out'; cat after
-sacct -nP -o JobID,JobIDRaw,State,NNodes | sort
+sacct -nP -o JobID,State,NNodes | sort
 kos logs 1 2>&1 | grep -o 'kos logs 1_3'; kos logs 1_3
 sbatch -Q -N2 -a 1-20 --wrap 'touch up-$SLURM_ARRAY_TASK_ID; sleep 600'
 until [ -e up-1 ]; do sleep 0.1; done; scancel 6_1
 until [ -e up-2 ]; do sleep 0.1; done; squeue -h -t R -o %i; squeue -h | wc -l
 kos cancel 6; kos wait 6; squeue -h"#;
     let rounds = "1 2 w 3 3\n1 3 w 4 4\n1 4 w 5 5\n";
-    let states = "1_3|2|COMPLETED|2\n1_4|3|FAILED|2\n1_5|4|COMPLETED|2\n5|5|COMPLETED|1\n";
+    let states = "1_3|COMPLETED|2\n1_4|FAILED|2\n1_5|COMPLETED|2\n5|COMPLETED|1\n";
     let logs = "kos logs 1_3\n1 2 w 3 3\n";
     assert_eq!(login(&daemon, script), format!("{rounds}{states}{logs}6_2\n19\n"));
     daemon.stop();

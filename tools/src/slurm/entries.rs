@@ -68,12 +68,9 @@ pub(super) struct SlurmEntry {
 impl SlurmEntry {
     /// Returns the Slurm job ID: `12` for a job, `12_3` for an array task, or `12.0` for a step.
     pub(super) fn id(&self) -> String {
+        let step = self.step.as_ref().map(|step| format!(".{}", step.id)).unwrap_or_default();
         self.in_array().map_or_else(|| self.number.to_string(), |(array, task)| format!("{array}_{task}"))
-            + &self.step_suffix()
-    }
-
-    pub(super) fn step_suffix(&self) -> String {
-        self.step.as_ref().map(|step| format!(".{}", step.id)).unwrap_or_default()
+            + &step
     }
 
     /// Returns the ID of the entry's array and its number there.

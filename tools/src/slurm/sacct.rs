@@ -97,7 +97,7 @@ fn columns(format: &str) -> Result<Vec<(Field, &'static str, ColumnFormat)>, Str
         let (name, given_width) = word.split_once('%').unwrap_or((word, ""));
         let (field, name) =
             by_sacct_name(name).ok_or_else(|| format!("error: Invalid field requested: \"{name}\""))?;
-        let side = if matches!(field, Field::Id | Field::RawId) { Alignment::Left } else { Alignment::Right };
+        let side = if field == Field::Id { Alignment::Left } else { Alignment::Right };
         let cell = match given_width.strip_prefix('-') {
             Some(digits) => ColumnFormat::parse(digits, Alignment::Left)?,
             None => ColumnFormat::parse(given_width, side)?,
@@ -110,7 +110,7 @@ fn columns(format: &str) -> Result<Vec<(Field, &'static str, ColumnFormat)>, Str
 
 fn width(field: Field, name: &str) -> usize {
     match field {
-        Field::Id | Field::RawId => ID_WIDTH,
+        Field::Id => ID_WIDTH,
         Field::Submitted | Field::Started | Field::Ended => TIME_WIDTH,
         _ => WIDTH.max(name.len()),
     }

@@ -28,7 +28,6 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let format = parsed.value("format").or_else(|| parsed.value("fields")).unwrap_or(FORMAT);
     sacct::print_table(&parsed, format, &entries, |entry, field| match field {
         Field::Id => format!("{}.batch", entry.id()),
-        Field::RawId => format!("{}.batch", entry.number),
         _ => formatter.value(entry, field),
     })
 }
