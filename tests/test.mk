@@ -82,10 +82,7 @@ step.uring = env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 step.stress = tests/suites/run.sh stress
 step.fuzz = tests/fuzz/run.sh 3
 # An emulated cluster misses the product's own timeouts if other steps slow the emulator down.
-step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh fsx
-# An emulated cluster on a slow host spends most of its time on its own timers. This guest's clock therefore counts
-# instructions, at about the speed of a slow server. With two processors, such a guest does not boot.
-step.debian-kernel-posix = $(MACHINES) QEMU_OPTIONS='-smp 1 -icount shift=1' $(GUEST) tests/platforms/kernel.sh --only pjdfstest
+step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh pjdfstest fsx
 step.no-avx2 = $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
 # This kernel maps direct descriptors, but does not drop their pages after a write.
 step.unpatched-kernel = $(MACHINES) GUEST_BACKPORT=linux-image-6.12.57+deb12-amd64 $(GUEST) tests/platforms/kernel.sh
@@ -107,7 +104,7 @@ step.demo = $(MACHINES) examples/serve/machines.sh
 step.suites-fuser = env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 step.suites-uring = env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 step.imitated = $(MACHINES) tests/platforms/imitated.sh
-SCRIPT_STEPS := debian-kernel-posix suites imitated upstream daily tutorials slurm python demo suites-fuser suites-uring
+SCRIPT_STEPS := suites imitated upstream daily tutorials slurm python demo suites-fuser suites-uring
 
 FULL_STEPS := $(SERIAL_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
 STEP_TARGETS := $(addprefix test-,$(sort $(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS)))

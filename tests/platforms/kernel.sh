@@ -1,11 +1,8 @@
 #!/usr/bin/env bash
-# Tests a standalone node and a cluster on the guest's kernel and processor: kernel.sh [--only] [SUITE…]
-# With --only, it runs the suites without the checks of features.sh.
+# Tests a standalone node and a cluster on the guest's kernel and processor: kernel.sh [SUITE…]
 set -euo pipefail
 : "${KOS_GUEST:?run this through tests/platforms/guest.sh}"
 here=$(dirname "$0")
-only=''
-if [ "${1:-}" = --only ]; then only=1 && shift; fi
 export KOS_MOUNT=/kos
 mkdir /tmp/lib
 mount --bind /tmp/lib /var/lib
@@ -13,6 +10,6 @@ for nodes in 1 3; do
     kos up --web off --tier-ram 128M --nodes $nodes --failure-timeout 30
     # The suites come first, because the bucket's fetchers keep running and take the emulator's time.
     [ $# = 0 ] || "$here/../suites/run.sh" --running "$@"
-    [ -n "$only" ] || "$here/features.sh" mappings mapped_writes job bucket
+    "$here/features.sh" mappings mapped_writes job bucket
     kos down --wipe
 done
