@@ -87,7 +87,7 @@ def no_private_word_reaches_another_user(s: Scenario) -> None:
 
     s.run("kos snap create privacy", ROOT)
     s.cleanup.callback(s.run, "kos snap rm privacy", ROOT)
-    # The metadata is on every machine's disk, but the search below runs only on the first machine.
+    # The metadata is on every machine's disk, but the search below runs on only one machine.
     on_disks = [s.run(f"grep -rls {word} /var/lib/kosfs || :", OTHER_USER, machine) for machine in MEMBERS]
     equal([files for files in on_disks if files], [])
     s.run(f"echo {word}control > public")
