@@ -41,6 +41,42 @@ finally:
 PYTHON
 }
 
+# A second mount of the standalone node caches the names of directories, while the first changes those directories.
+cached_names() {
+    local second
+    second=$(mktemp -d)
+    mount-kosfs /var/lib/kosfs/kos.sock "$second" -o rw,state=/var/lib/kosfs
+    mkdir -p kept/mounted
+    mount -t tmpfs none "$second/mem/cached_names/kept/mounted"
+    python3 -S - "$PWD" "$second/mem/cached_names" <<'PYTHON'
+import os, sys
+first, second = sys.argv[1:]
+def inode(name):
+    """Resolves the name often enough for the kernel to cache it."""
+    (found,) = {os.stat(f"{second}/{name}/.").st_ino for _ in range(20)}
+    return found
+os.chdir(f"{second}/kept")
+os.mkdir(f"{first}/current")
+for count in range(10):
+    inode("kept")
+    os.mkdir(f"{first}/kept/{count}")
+    inode(f"kept/{count}")
+    assert os.getcwd() == f"{second}/kept" and os.path.ismount("mounted")
+    old = inode("current")
+    os.rename(f"{first}/current", f"{first}/old-{count}")
+    assert not os.path.exists(f"{second}/current")
+    os.mkdir(f"{first}/current")
+    assert inode(f"old-{count}") == old != inode("current")
+# The second mount itself moves its working directory onto a cached name.
+inode("current")
+os.rename(f"{second}/kept", f"{second}/current")
+inode("current")
+assert os.getcwd() == f"{second}/current" and os.path.ismount("mounted")
+PYTHON
+    umount --recursive "$second"
+    rmdir "$second"
+}
+
 job() {
     local sandbox
     for sandbox in full light; do

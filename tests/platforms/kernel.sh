@@ -11,5 +11,6 @@ for nodes in 1 3; do
     # The suites come first, because the bucket's fetchers keep running and take the emulator's time.
     [ $# = 0 ] || "$here/../suites/run.sh" --running "$@"
     "$here/features.sh" mappings mapped_writes job bucket
+    [ $nodes != 1 ] || "$here/features.sh" cached_names
     kos down --wipe
 done

@@ -109,8 +109,7 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
                     .store(!refused && super::max_pages_allows(WRITE_BYTES_MAX), Ordering::Relaxed);
             }
         }
-        let expires = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
-        self.0.fs.expires_names.store(expires, Ordering::Relaxed);
+        self.0.fs.set_expires_names(config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok());
         // Enable passthrough, in which the kernel reads directly from a backing file. A stacking depth of 1
         // suffices, because the backing files are not on a stacked filesystem such as overlayfs.
         let passthrough = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()

@@ -7,20 +7,24 @@
 //! (mount option `default_permissions`). It requests them with a GETATTR. The mount delays its reply until
 //! the stale name has left the kernel's cache.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_types::lease::Mode;
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode, Result};
 
 use super::{Fs, InodeDomain, Name};
-use crate::leases::{TTL_MAX, TtlTracker, UnleasedName, whole_file};
+use crate::leases::{Invalidation, TTL_MAX, TtlTracker, UnleasedName, whole_file};
 
 impl<F: Fabric> Fs<F> {
     /// Whether the mount needs a read lease on this inode before it lets the kernel cache the inode's
     /// metadata. Only client mounts take read leases.
     fn uses_leased_ttls(&self, ino: Ino) -> bool {
         self.is_client_mount && InodeDomain::of(ino).is_shared()
+    }
+
+    /// Records whether the kernel can expire a cached name without treating it as deleted (`EXPIRE_ONLY`).
+    pub(crate) fn set_expires_names(&self, expires: bool) {
+        self.leases.sweeps.with_ttls(|ttls, _| ttls.cannot_expire = !expires);
     }
 
     /// Whether to enable READDIRPLUS, which returns attributes with each directory entry.
@@ -95,11 +99,11 @@ impl<F: Fabric> Fs<F> {
         // Do not let the kernel cache the name if this reply will be delayed. That is the case if
         // `size_accepted` is false. The reply must then wait until another thread has told the kernel that
         // the file has grown.
-        let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
         self.grant_ttl((attr, size_accepted), thread, |ttls, now, _| {
             // Check the name cache again, because the directory's lease may have been recalled since the
             // lookup.
-            may && self.is_name_cached((dir, name), attr.ino)
+            size_accepted
+                && self.is_name_cached((dir, name), attr.ino)
                 && ttls.grant_entry_ttl(now, thread, (dir, name.to_vec()), attr.ino)
         })
     }
@@ -130,6 +134,20 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
+    /// Checks before a `mkdir` or a rename that the mount is not about to remove the new name from the kernel's cache.
+    /// Such a removal waits for the directory's lock, which the caller holds, so it would hit the new entry.
+    ///
+    /// # Errors
+    /// `Stale` if it is. The kernel then releases the lock, and repeats the call.
+    pub(super) fn check_new_name(&self, (dir, name): Name<'_>) -> Result<()> {
+        if self.uses_leased_ttls(dir)
+            && self.leases.sweeps.with_ttls(|ttls, now| ttls.note_replacement(now, &(dir, name.to_vec())))
+        {
+            return Err(Error::new(Kind::Stale, "the name is still being removed from the kernel's cache"));
+        }
+        Ok(())
+    }
+
     /// Checks before a rename that the kernel has cached the right inode for the old name. This matters
     /// because the kernel will move its cache entry to the new name and keep using it. The caller must hold
     /// the rename's leases.
@@ -138,6 +156,10 @@ impl<F: Fabric> Fs<F> {
     /// `Stale` if another mount has made the old name refer to a different inode. The kernel then resolves
     /// the path again. The mount makes that attempt wait until the stale entry has been removed.
     pub(super) fn check_moved(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) -> Result<()> {
+        self.check_new_name(to)?;
+        if mode == RenameMode::Exchange {
+            self.check_new_name(from)?;
+        }
         let moved = [Some(from), (mode == RenameMode::Exchange).then_some(to)];
         for (dir, name) in moved.into_iter().flatten().filter(|&(dir, _)| self.uses_leased_ttls(dir)) {
             let had =
@@ -177,16 +199,13 @@ impl<F: Fabric> Fs<F> {
         for loose in all {
             let is_current = match loose.ino {
                 Some(ino) if self.is_name_cached((dir.ino, &loose.name), ino) => true,
-                // Ask the leader whether the name is really stale, because invalidating this name could do
-                // harm.
-                //
-                // Normally the mount only marks a name as expired. Here, the kernel may still be processing
-                // an earlier reply, which would make the name valid again. The mount would have to report the
-                // name as deleted instead. That would also unmount anything mounted on it.
-                Some(ino) if loose.has_reply_in_flight => match self.fabric.lookup(dir.ino, &loose.name) {
-                    Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
-                    found => found?.ino == ino,
-                },
+                // Ask the leader whether the name is really stale, because removing a correct name does harm.
+                Some(ino) if loose.invalidation == Invalidation::Remove => {
+                    match self.fabric.lookup(dir.ino, &loose.name) {
+                        Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
+                        found => found?.ino == ino,
+                    }
+                }
                 _ => false,
             };
             stale.extend((!is_current).then_some(loose));

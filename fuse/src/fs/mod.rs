@@ -160,8 +160,6 @@ pub(crate) struct Fs<F> {
     pub(crate) gpu_prefetch: Option<SyncSender<Ino>>,
     /// Whether FUSE passthrough is available for sealed files.
     pub(crate) passthrough: AtomicBool,
-    /// Whether the kernel can expire a cached name without treating it as deleted (`EXPIRE_ONLY`).
-    pub(crate) expires_names: AtomicBool,
 }
 
 /// Whether a user's writes preserve the setuid and setgid bits. Linux decides this by the capability
@@ -217,7 +215,6 @@ impl<F: Fabric> Fs<F> {
             idmapped: false,
             gpu_prefetch: None,
             passthrough: AtomicBool::new(false),
-            expires_names: AtomicBool::new(false),
             is_resumable: AtomicBool::new(false),
             arena,
         }

@@ -75,6 +75,9 @@ impl<F: Fabric> Fs<F> {
             }
             domain => domain.check_stored()?,
         }
+        if kind == FileKind::Dir {
+            self.check_new_name((parent, name))?;
+        }
         let mode = self.check_job_create((parent, name), kind, mode, caller)?;
         let (cred, target, own) = (caller.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };

@@ -53,7 +53,7 @@ pub(crate) use self::notifications::{AfterNotify, KernelNotification, Notificati
 pub(crate) use self::spans::{OffsetLen, covered_pages, hull, to_pages, to_range, to_span};
 pub(crate) use self::sweeps::DentrySweeper;
 pub(crate) use self::truncated::TruncatedFiles;
-pub(crate) use self::ttls::{TTL_MAX, TtlTracker, UnleasedName};
+pub(crate) use self::ttls::{Invalidation, TTL_MAX, TtlTracker, UnleasedName};
 #[cfg(test)]
 pub(crate) use self::{locked_pages::WAITING_READ_AHEAD_MAX, spans::page_bytes};
 

@@ -15,7 +15,7 @@ use kos_types::{Ino, lock};
 
 use super::AfterNotify;
 use super::progress::ThreadProgress;
-use super::ttls::{TTL_MAX, TtlTracker, UnleasedName};
+use super::ttls::{Invalidation, TTL_MAX, TtlTracker, UnleasedName};
 use crate::kernel_cache::MetadataCache;
 
 /// Maximum number of directories whose entries are invalidated concurrently.
@@ -124,7 +124,7 @@ impl DentrySweeper {
         let state = &mut *self.state();
         if state.ttls.has_unleased(dir) && !state.sweeping.contains(&dir) {
             let mut names = state.ttls.unleased(Instant::now(), dir);
-            names.retain(|loose| !loose.has_reply_in_flight);
+            names.retain(|loose| loose.invalidation == Invalidation::Expire);
             if !names.is_empty() && state.walks.iter().all(|walk| walk.dir != dir) {
                 state.walks.push(BlockedWalk { dir, thread: None, stale: names, then: Box::new(|| ()) });
                 self.changed.notify_all();
@@ -173,8 +173,10 @@ impl DentrySweeper {
                     // numbers saved with the path walk may be out of date. With an old number, the tracker
                     // would not forget the name after the invalidation.
                     let mut names = state.ttls.unleased(now, walk.dir);
-                    names.retain(|loose| wanted.contains(&loose.name[..]));
-                    if !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {
+                    names.retain(|loose| {
+                        wanted.contains(&loose.name[..]) && loose.invalidation != Invalidation::Wait
+                    });
+                    if names.is_empty() || !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {
                         state.sweeping.remove(&walk.dir);
                     }
                 }
@@ -219,17 +221,20 @@ impl DentrySweeper {
         let sweeps = Arc::clone(self);
         let sweep = move || {
             for loose in names {
-                match kernel.invalidate_entry((dir, &loose.name), !loose.has_reply_in_flight) {
-                    Ok(()) => sweeps.with_ttls(|ttls, _| ttls.swept(dir, loose)),
-                    Err(e) => {
-                        kos_types::log!(
-                            "kos-fuse: cannot invalidate the cached entries of directory inode \
-                             {}: {e}; waiting for them to expire",
-                            dir.0
-                        );
-                        thread::sleep(TTL_MAX);
-                        break;
-                    }
+                if !sweeps.with_ttls(|ttls, now| ttls.begin_sweep(now, dir, &loose)) {
+                    continue;
+                }
+                let sent =
+                    kernel.invalidate_entry((dir, &loose.name), loose.invalidation == Invalidation::Expire);
+                sweeps.with_ttls(|ttls, _| ttls.end_sweep(dir, loose, sent.is_ok()));
+                if let Err(e) = sent {
+                    kos_types::log!(
+                        "kos-fuse: cannot invalidate the cached entries of directory inode \
+                         {}: {e}; waiting for them to expire",
+                        dir.0
+                    );
+                    thread::sleep(TTL_MAX);
+                    break;
                 }
             }
             sweeps.state().sweeping.remove(&dir);

@@ -52,7 +52,7 @@ const ENTRIES_MAX: usize = 65_536;
 const IN_FLIGHT_MAX: usize = 256;
 /// The maximum number of names per directory that the mount checks for staleness during a path walk. A name
 /// needs this check if the kernel still caches it after its read lease has ended. If more names need the
-/// check, the mount invalidates them all instead.
+/// check, the mount marks them all as expired instead, if the kernel supports that.
 const COMPARED_MAX: usize = 16;
 
 /// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
@@ -141,6 +141,8 @@ struct KernelDentry {
     /// True if the mount is not sure which inode the kernel has cached for this name. After a rename, it may
     /// be a different inode than `ino`.
     is_ambiguous: bool,
+    /// True while a kernel that cannot expire names is being told to remove this one. The record then stays.
+    is_being_removed: bool,
 }
 
 impl KernelDentry {
@@ -158,6 +160,18 @@ impl KernelDentry {
     }
 }
 
+/// How an unleased name leaves the kernel's cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Invalidation {
+    /// The mount marks the name as expired, which is harmless even if the name is correct.
+    Expire,
+    /// The mount reports the name as deleted. That unmounts all filesystems below the name and makes `getcwd` fail
+    /// there, so the mount must first check whether the name is stale.
+    Remove,
+    /// The mount waits until the name's TTL ends.
+    Wait,
+}
+
 /// A name that the kernel may still have cached although no read lease covers it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnleasedName {
@@ -165,9 +179,7 @@ pub(crate) struct UnleasedName {
     /// The inode that the name refers to in the kernel's cache. The mount compares it with the current inode
     /// to see whether the name is stale. `None` means that the name must be invalidated without a comparison.
     pub(crate) ino: Option<Ino>,
-    /// Whether the kernel may still have to process a reply about this name. Such a reply would renew the
-    /// TTL, so the name must be removed from the cache instead of just being marked as expired.
-    pub(crate) has_reply_in_flight: bool,
+    pub(crate) invalidation: Invalidation,
     created: u64,
     serial: u64,
 }
@@ -198,6 +210,8 @@ pub(crate) struct TtlTracker {
     /// Set while the mount is stopping, or is being handed over to a new process. No TTLs are granted then, because
     /// no process could revoke them.
     pub(crate) is_handing_over: bool,
+    /// Set if the kernel can remove a name but not mark it as expired, because it lacks `EXPIRE_ONLY`.
+    pub(crate) cannot_expire: bool,
 }
 
 impl TtlTracker {
@@ -315,7 +329,9 @@ impl TtlTracker {
         let is_dir = self.inodes.get(&ino).is_some_and(|inode| inode.is_dir);
         let is_changing =
             if is_dir { self.is_busy(now, key.0) } else { self.was_recently_changed(now, key.0) };
-        if is_loose || !is_proved || is_changing || is_full {
+        // Programs often rename a file over another. Without `EXPIRE_ONLY`, they would then wait for the old TTL.
+        let is_excluded = self.cannot_expire && !is_dir;
+        if is_loose || !is_proved || is_changing || is_full || is_excluded {
             return false;
         }
         let name = self.record(now, key, ino);
@@ -336,6 +352,7 @@ impl TtlTracker {
                 processed: now,
                 in_flight: Vec::new(),
                 is_ambiguous: false,
+                is_being_removed: false,
             }
         });
         name.serial = self.sequence;
@@ -406,10 +423,31 @@ impl TtlTracker {
     /// cached entry to the new name. This function records that move as a rename.
     #[must_use]
     pub(crate) fn note_entry(&mut self, now: Instant, (dir, name): (Ino, &[u8]), attr: &Attr) -> Vec<Ino> {
+        if self.cannot_expire {
+            let key = (dir, name.to_vec());
+            if self.names.get(&key).is_some_and(|known| known.ino != attr.ino) {
+                self.note_replacement(now, &key);
+            }
+        }
         let known = self.names_of.get(&attr.ino).filter(|_| attr.kind == FileKind::Dir);
         let others = known.into_iter().flatten().filter(|other| (other.0, &other.1[..]) != (dir, name));
         let others: Vec<OwnedName> = others.cloned().collect();
         others.iter().filter_map(|other| self.note_rename(now, other, (dir, name.to_vec()))).collect()
+    }
+
+    /// Records that the kernel may put another directory at this name. A comparison would then call the name stale,
+    /// and its removal would hit the new directory, so a kernel that cannot expire the name must outwait its TTL.
+    ///
+    /// Returns true if it is too late, because a removal is under way. Path walks then wait for another TTL.
+    pub(crate) fn note_replacement(&mut self, now: Instant, key: &OwnedName) -> bool {
+        let Some(known) = self.names.get_mut(key).filter(|_| self.cannot_expire) else { return false };
+        self.sequence += 1;
+        known.serial = self.sequence;
+        known.is_ambiguous = true;
+        if known.is_being_removed {
+            known.processed = now;
+        }
+        known.is_being_removed
     }
 
     /// Whether the kernel may have cached names in `dir` that no read lease covers.
@@ -421,7 +459,7 @@ impl TtlTracker {
     /// validated or invalidated before a path walk may continue.
     pub(crate) fn unleased(&mut self, now: Instant, dir: Ino) -> Vec<UnleasedName> {
         let all = self.unleased.get(&dir).cloned().unwrap_or_default();
-        let are_many = all.len() > COMPARED_MAX;
+        let are_many = all.len() > COMPARED_MAX && !self.cannot_expire;
         let mut unleased = Vec::new();
         for name in all {
             let key = (dir, name);
@@ -429,12 +467,18 @@ impl TtlTracker {
                 self.remove(&key);
                 continue;
             };
+            // A reply that is in flight would renew the TTL of a name that is only marked as expired.
             let is_under_way = known.has_reply_in_flight();
+            let invalidation = match (self.cannot_expire, known.is_ambiguous) {
+                (true, true) => Invalidation::Wait,
+                (false, _) if !is_under_way => Invalidation::Expire,
+                _ => Invalidation::Remove,
+            };
             let ino = (!known.is_ambiguous && (is_under_way || !are_many)).then_some(known.ino);
             unleased.push(UnleasedName {
                 name: key.1,
                 ino,
-                has_reply_in_flight: is_under_way,
+                invalidation,
                 created: known.created,
                 serial: known.serial,
             });
@@ -448,16 +492,39 @@ impl TtlTracker {
         known.is_some_and(|known| known.created == unleased.created && !known.has_expired(now))
     }
 
-    /// Stops tracking a name after it has been removed from the kernel's cache. Does nothing if the tracker's
-    /// entry for the name changed during the removal.
-    pub(crate) fn swept(&mut self, dir: Ino, unleased: UnleasedName) {
+    /// Returns whether the mount may invalidate this name now. If so, it must call [`Self::end_sweep`] afterwards.
+    ///
+    /// If the kernel cannot expire names, path walks wait up to a whole TTL for the removal. A program could otherwise
+    /// create the name again just before the removal.
+    pub(crate) fn begin_sweep(&mut self, now: Instant, dir: Ino, unleased: &UnleasedName) -> bool {
+        if !self.cannot_expire {
+            return true;
+        }
+        let Some(known) = self.names.get_mut(&(dir, unleased.name.clone())) else { return false };
+        known.is_being_removed = unleased.invalidation == Invalidation::Remove
+            && known.serial == unleased.serial
+            && !known.has_expired(now);
+        if known.is_being_removed {
+            known.processed = now;
+        }
+        known.is_being_removed
+    }
+
+    /// Stops tracking a name if its invalidation has succeeded, unless the name's record has changed meanwhile.
+    pub(crate) fn end_sweep(&mut self, dir: Ino, unleased: UnleasedName, has_succeeded: bool) {
         let key = (dir, unleased.name);
-        if self.names.get(&key).is_some_and(|known| known.serial == unleased.serial) {
+        let Some(known) = self.names.get_mut(&key) else { return };
+        // A failed removal is not repeated, because each attempt prolongs the wait of the path walks.
+        known.is_ambiguous |= std::mem::take(&mut known.is_being_removed) && !has_succeeded;
+        if has_succeeded && known.serial == unleased.serial {
             self.remove(&key);
         }
     }
 
     fn remove(&mut self, key: &OwnedName) {
+        if self.names.get(key).is_some_and(|known| known.is_being_removed) {
+            return;
+        }
         let Some(name) = self.names.remove(key) else { return };
         if let Some(others) = self.names_of.get_mut(&name.ino) {
             others.retain(|other| other != key);

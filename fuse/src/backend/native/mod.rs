@@ -77,7 +77,7 @@ const WANTED: [(u64, &str); 16] = [
     (flag::POSIX_ACL, "POSIX ACLs"),
     (flag::DONT_MASK, "default POSIX ACLs"),
     (flag::PASSTHROUGH, "passthrough reads of cached copies"),
-    (flag::HAS_EXPIRE_ONLY, "caching of directory entries while other mounts exist"),
+    (flag::HAS_EXPIRE_ONLY, "caching of files' names while other mounts exist"),
     (flag::INIT_EXT, "extended INIT flags"),
 ];
 
@@ -110,7 +110,7 @@ fn dispatch<F: Fabric + 'static>(
     fs.maps_direct.store(maps, Ordering::Relaxed);
     fs.direct_writes.store(maps && super::max_pages_allows(WRITE_BYTES_MAX), Ordering::Relaxed);
     fs.passthrough.store(negotiated.has(flag::PASSTHROUGH), Ordering::Relaxed);
-    fs.expires_names.store(negotiated.has(flag::HAS_EXPIRE_ONLY), Ordering::Relaxed);
+    fs.set_expires_names(negotiated.has(flag::HAS_EXPIRE_ONLY));
     fs.interrupts.use_backend_interrupts();
     let (late, late_deferred) = (Arc::downgrade(channels), Arc::clone(deferred));
     let time_out = move |unique| match late_deferred.fail_request(unique, libc::ETIMEDOUT) {

@@ -1,6 +1,6 @@
 //! A seeded simulation of the kernel's cache for one directory. It models threads that stall before they
 //! process a reply, the directory's lock, and changes by this and other mounts. No call may see state that
-//! was replaced before the call began, and every call must finish.
+//! was replaced before the call began, and every call must finish. The kernel may lack `EXPIRE_ONLY`.
 
 use kos_types::Cred;
 
@@ -102,12 +102,15 @@ fn key(name: usize) -> OwnedName {
 }
 
 fn attr(ino: Ino, mode: u32) -> Attr {
-    let kind = if ino == DIR { FileKind::Dir } else { FileKind::File };
-    Attr::new(ino, kind, mode, Cred { uid: 0, gid: 0 }, Time::default())
+    if ino == DIR { dir_attr(ino, mode) } else { Attr { kind: FileKind::File, ..dir_attr(ino, mode) } }
+}
+
+fn dir_attr(ino: Ino, mode: u32) -> Attr {
+    Attr::new(ino, FileKind::Dir, mode, Cred { uid: 0, gid: 0 }, Time::default())
 }
 
 impl KernelSim {
-    fn run(seed: u64, bug: Option<Bug>) -> Result<u32, String> {
+    fn run(seed: u64, bug: Option<Bug>, cannot_expire: bool) -> Result<u32, String> {
         let mut world = Self {
             rng: Rng::from_seed(seed),
             bug,
@@ -115,7 +118,7 @@ impl KernelSim {
             step: 0,
             truths: vec![LeaderView { mode: 0, names: [Ino(100), Ino(101)] }],
             read_leases: HashSet::new(),
-            times: TtlTracker::default(),
+            times: TtlTracker { cannot_expire, ..TtlTracker::default() },
             sweep: None,
             threads: Default::default(),
             dentries: [None; NAMES],
@@ -131,7 +134,7 @@ impl KernelSim {
             match world.rng.below(100) {
                 0..=1 => world.remote_change(),
                 2..=14 => world.read_leases.extend(world.truth().names.into_iter().chain([DIR])),
-                15..=29 => world.sweep(),
+                15..=29 => world.sweep().map_err(|what| format!("seed {seed}: {what}"))?,
                 30 if bug != Some(Bug::NeverExpires) => world.prune(),
                 nth => world.step_thread(nth % THREADS).map_err(|what| format!("seed {seed}: {what}"))?,
             }
@@ -182,12 +185,19 @@ impl KernelSim {
         self.truths.push(truth);
     }
 
-    fn sweep(&mut self) {
-        let Some(loose) = self.sweep.take_if(|_| self.locker.is_none() && self.sharers == 0) else { return };
+    fn sweep(&mut self) -> Result<(), String> {
+        let Some(loose) = self.sweep.take_if(|_| self.locker.is_none() && self.sharers == 0) else {
+            return Ok(());
+        };
         let dentry = &mut self.dentries[usize::from(loose.name[0])];
-        let stays = !loose.has_reply_in_flight || self.bug == Some(Bug::OnlyExpiresInFlightName);
+        let stays =
+            loose.invalidation == Invalidation::Expire || self.bug == Some(Bug::OnlyExpiresInFlightName);
+        if self.times.cannot_expire && (stays || loose.ino.is_none()) {
+            return Err(format!("a name is removed without a comparison at step {}", self.step));
+        }
         *dentry = dentry.filter(|_| stays).map(|old| Dentry { until: None, ..old });
-        self.times.swept(DIR, loose);
+        self.times.end_sweep(DIR, loose, true);
+        Ok(())
     }
 
     fn prune(&mut self) {
@@ -244,7 +254,8 @@ impl KernelSim {
             return false;
         };
         if self.sweep.is_none() {
-            self.sweep = self.times.unleased(now, DIR).into_iter().find(|loose| loose.name == first.name);
+            let found = self.times.unleased(now, DIR).into_iter().find(|loose| loose.name == first.name);
+            self.sweep = found.filter(|loose| self.times.begin_sweep(now, DIR, loose));
         }
         true
     }
@@ -273,7 +284,8 @@ impl KernelSim {
         self.times.note_dir_change(now, DIR);
         let is_old =
             |name| self.times.unleased_target(now, &key(name)).is_some_and(|ino| ino != truth.names[name]);
-        if (0..NAMES).any(is_old) && self.bug != Some(Bug::RenamesStaleName) {
+        let is_old = (0..NAMES).any(is_old) && self.bug != Some(Bug::RenamesStaleName);
+        if (0..NAMES).any(|name| self.times.note_replacement(now, &key(name))) || is_old {
             self.locker = None;
             return WalkStep::Begin;
         }
@@ -326,7 +338,7 @@ impl KernelSim {
             },
             WalkStep::Lookup(id) => {
                 let ino = self.truth().names[name];
-                self.answer(nth, &attr(ino, 0));
+                self.answer(nth, &if self.times.cannot_expire { dir_attr(ino, 0) } else { attr(ino, 0) });
                 let gets = self.read_leases.contains(&ino)
                     && self.times.grant_entry_ttl(now, nth as u32 + 1, key(name), ino);
                 WalkStep::Entry(id, ino, gets)
@@ -368,9 +380,12 @@ fn seeds() -> u64 {
 
 #[test]
 fn no_seed_shows_stale_data_or_hangs() {
-    let hits: Result<Vec<u32>, String> = (0..seeds()).map(|seed| KernelSim::run(seed, None)).collect();
-    let hits: u64 = hits.expect("nothing wrong").into_iter().map(u64::from).sum();
-    assert!(hits > 20 * seeds(), "the kernel answered only {hits} names");
+    for cannot_expire in [false, true] {
+        let hits: Result<Vec<u32>, String> =
+            (0..seeds()).map(|seed| KernelSim::run(seed, None, cannot_expire)).collect();
+        let hits: u64 = hits.expect("nothing wrong").into_iter().map(u64::from).sum();
+        assert!(hits > 20 * seeds(), "the kernel answered only {hits} names");
+    }
 }
 
 #[test]
@@ -388,7 +403,7 @@ fn injected_bugs_are_detected() {
     ];
     for (bug, what) in bugs {
         let found = (0..1000)
-            .filter_map(|seed| KernelSim::run(seed, Some(bug)).err())
+            .filter_map(|seed| KernelSim::run(seed, Some(bug), false).err())
             .find(|found| found.contains(what));
         println!("{bug:?}: {found:?}");
         assert!(found.is_some(), "{bug:?}");
@@ -424,4 +439,56 @@ fn directory_that_programs_have_left_is_cacheable_unless_a_walk_had_to_wait() {
         times.note_blocked_walk(DIR);
     }
     assert!(!times.is_busy(now + QUIET, DIR));
+}
+
+/// Returns the tracker of a kernel without `EXPIRE_ONLY` that caches `count` subdirectories whose leases have ended.
+fn with_unleased_dirs(now: Instant, count: usize) -> TtlTracker {
+    let mut times = TtlTracker { cannot_expire: true, ..TtlTracker::default() };
+    for name in 0..count {
+        let ino = Ino(100 + name as u64);
+        (0..3).for_each(|_| times.note_reply(now, 1, &dir_attr(ino, 0), true));
+        assert!(times.grant_entry_ttl(now, 1, key(name), ino));
+        times.note_request(now, 1);
+        assert_eq!(times.read_lease_ended(now, ino), []);
+    }
+    times
+}
+
+#[test]
+fn kernel_that_cannot_expire_caches_only_directories_and_compares_them_all() {
+    let now = Instant::now();
+    let mut times = with_unleased_dirs(now, 2 * COMPARED_MAX);
+    let unleased = times.unleased(now, DIR);
+    assert_eq!(unleased.len(), 2 * COMPARED_MAX);
+    assert!(unleased.iter().all(|name| name.ino.is_some() && name.invalidation == Invalidation::Remove));
+    (0..3).for_each(|_| times.note_reply(now, 1, &attr(Ino(999), 0), true));
+    assert!(!times.grant_entry_ttl(now, 1, key(99), Ino(999)));
+}
+
+#[test]
+fn name_that_may_have_been_replaced_is_never_removed() {
+    let now = Instant::now();
+    let mut times = with_unleased_dirs(now, 2);
+    let compared = times.unleased(now, DIR);
+    assert!(!times.note_replacement(now, &key(0)));
+    assert_eq!(times.note_entry(now, (DIR, &key(1).1), &dir_attr(Ino(999), 0)), []);
+    let current = times.unleased(now, DIR);
+    assert!(current.iter().all(|name| name.invalidation == Invalidation::Wait));
+    assert!(compared.iter().chain(&current).all(|name| !times.begin_sweep(now, DIR, name)));
+}
+
+#[test]
+fn pending_removal_refuses_a_replacement_even_after_the_ttl() {
+    let now = Instant::now();
+    let mut times = with_unleased_dirs(now, 1);
+    let name = times.unleased(now, DIR).remove(0);
+    assert!(times.begin_sweep(now + TTL_MAX, DIR, &name));
+    assert!(times.is_cached(now + 2 * TTL_MAX, DIR, &name), "path walks wait for the removal");
+    let later = now + 9 * TTL_MAX;
+    times.prune(later);
+    assert!(!times.is_cached(later, DIR, &name), "a walk that holds the directory's lock must go on");
+    assert!(times.note_replacement(later, &key(0)));
+    assert!(times.is_cached(later, DIR, &name), "the repeated call waits");
+    times.end_sweep(DIR, name, true);
+    assert!(!times.note_replacement(later, &key(0)));
 }
