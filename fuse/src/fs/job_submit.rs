@@ -280,7 +280,11 @@ impl<F: Fabric> Fs<F> {
     /// Removes an accepted job's file from `jobs/`, and queues the job. After a failure, `retry_unqueued` repeats both
     /// steps unless the job has been removed, so the submitter gets no error.
     fn queue_accepted(&self, mut job: AcceptedJob) {
-        let queued = self.unlink_submitted(&job.name, job.ino).and_then(|()| self.mark_job_ready(job.id));
+        let queued = match self.unlink_submitted(&job.name, job.ino) {
+            Err(e) if e.kind() != Kind::NotFound => Err(e),
+            // Another mount may have removed the file since its lookup.
+            _ => self.mark_job_ready(job.id),
+        };
         let Err(e) = queued else { return };
         if job.last_error.replace(e.kind()) != Some(e.kind()) {
             kos_types::log!("kos-fuse: cannot queue job {}: {e}", job.id.0);
