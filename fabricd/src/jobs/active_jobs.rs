@@ -21,11 +21,9 @@ use kos_store::fault;
 use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
-use super::agent_protocol::EMPTY_DIRS;
 use super::changes::JobRecordKey;
-use super::hardware::{GPU_SHARING, PER_NODE, normalize_label};
+use super::hardware::normalize_label;
 use super::schedule::Delay;
-use super::workers::{IMAGES, RANKS, SERVICES};
 
 /// The number of job records read from the metadata store per batch.
 const SCAN: usize = 256;
@@ -313,28 +311,8 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     if spec.kernel.is_some() || spec.is_wasm {
         labels.push(KERNEL.to_owned());
     }
-    if spec.image.is_some() {
-        labels.push(IMAGES.to_owned());
-    }
-    if spec.image.as_ref().is_some_and(|image| !image.starts_with('/'))
-        || spec.slurm.as_ref().is_some_and(|slurm| slurm.container.is_used)
-    {
-        labels.push(super::agent_protocol::REGISTRIES.to_owned());
-    }
-    if spec.ranks.is_some() {
-        labels.push(RANKS.to_owned());
-    }
-    labels.extend(spec.per_node.map(|_| PER_NODE.to_owned()));
-    labels.extend(spec.gpu_share_milli.map(|_| GPU_SHARING.to_owned()));
     let gpu_type = spec.slurm.as_ref().and_then(|slurm| slurm.gpu_type.as_ref()).filter(|_| spec.gpus > 0);
     labels.extend(gpu_type.into_iter().flat_map(|model| super::hardware::model_labels(model)));
-    if spec.kubernetes.as_ref().is_some_and(|options| !options.empty_dirs.is_empty()) {
-        labels.push(EMPTY_DIRS.to_owned());
-    }
-    let is_service = spec.service.is_some();
-    if is_service {
-        labels.push(SERVICES.to_owned());
-    }
     let name = String::from_utf8_lossy(&job.name).into_owned();
     // Prefer to place the processes (ranks) of a distributed job on the same machine, if it has capacity.
     let is_colocated = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
@@ -367,7 +345,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
             apart: spec.apart.clone(),
             host_port: spec.service.as_ref().filter(|_| spec.network).map(|service| service.port),
             spread: spec.ranks.is_some() && !is_colocated,
-            scatter: is_service,
+            scatter: spec.service.is_some(),
             takes_all_cores: spec.slurm.as_ref().is_some_and(|slurm| slurm.is_exclusive),
         },
     }

@@ -91,14 +91,12 @@ fn register(workers: &Workers, connection: &AgentConnection, lease: Duration) ->
         return Err(Error::new(Kind::Busy, "this node may no longer be the leader"));
     }
     let outbox = connection.outbox()?;
-    let (is_remote, measures) = (connection.is_remote(), info.measures);
+    let is_remote = connection.is_remote();
 
     let id = workers.register(info, is_remote, connection.endpoints(), || {
         outbox.send(Json(Ok(LeaderMessage::Welcome(lease))));
         outbox.send(Json(Ok(LeaderMessage::WatchDevices)));
-        if measures {
-            outbox.send(Json(Ok(LeaderMessage::Measure)));
-        }
+        outbox.send(Json(Ok(LeaderMessage::Measure)));
         Arc::new(AgentExecutor { outbox: outbox.clone(), is_remote })
     })?;
     Ok((id, outbox))

@@ -25,23 +25,17 @@ pub const OUTPUT_LOST: &str = "its output may be incomplete";
 /// If a task failed because its GPU is faulty, the agent reports an exit reason that starts with this text.
 pub const GPU_LOST: &str = "its GPU is out of service";
 
-/// The capability to mount Kubernetes `emptyDir` volumes.
-pub const EMPTY_DIRS: &str = "empty-dirs";
-/// The capability to handle [`LeaderMessage::Listen`].
-pub const PUBLIC_ADDRESSES: &str = "public-addresses";
-/// The capability to run *fetchers*, the jobs that copy a directory's files from or to external storage.
-pub const FETCHERS: &str = "fetchers";
-/// The capability to download images, and to mount directories into them.
-pub const REGISTRIES: &str = "registries";
-/// The capability to verify the signatures of programs and images.
-pub const SIGNATURES: &str = "signatures";
-/// The capability to apply `Task::site` and the `host` sandbox.
-pub const SITE: &str = "site";
-/// The capability of the fetcher to take its directory from the environment.
-pub const PRIVATE_FETCHERS: &str = "private-fetchers";
-/// The optional capabilities that an agent of this version announces when it registers.
-pub const FEATURES: [&str; 8] =
-    [SITE, SLURM_STEPS, REGISTRIES, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS, SIGNATURES, PRIVATE_FETCHERS];
+/// The capabilities that every agent announces when it registers. A leader of release 0.4.0 checks each of them.
+pub const FEATURES: [&str; 8] = [
+    "site",
+    SLURM_STEPS,
+    "registries",
+    "empty-dirs",
+    "public-addresses",
+    "fetchers",
+    "signatures",
+    "private-fetchers",
+];
 
 /// The interval at which an agent renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -122,22 +116,16 @@ pub struct AgentInfo {
     pub labels: BTreeMap<String, String>,
     /// Whether `kos-kernel`, which runs compute kernels, is installed on the agent's machine.
     pub has_kernels: bool,
-    /// Whether the agent can run a task in a container image. Older versions ignore the image and use the
-    /// host's files.
+    /// Always true, like `has_ranks`, `has_services` and `measures`. Only a leader of release 0.4.0 reads them.
     #[serde(default)]
     pub has_images: bool,
-    /// Whether the agent supports distributed jobs. The processes (ranks) of such a job must be given each
-    /// other's addresses.
     #[serde(default)]
     pub has_ranks: bool,
-    /// Whether the agent can run and proxy services. Only such agents are sent service routes.
     #[serde(default)]
     pub has_services: bool,
     /// The names from [`FEATURES`] that this agent supports. The scheduler treats them as node labels.
     #[serde(default)]
     pub features: Vec<String>,
-    /// Whether the agent can measure the resource usage of jobs. Only such agents are asked for usage
-    /// reports.
     #[serde(default)]
     pub measures: bool,
     /// Whether the agent checks a task's output itself. Such an agent flushes its mount and looks for lost
@@ -153,6 +141,14 @@ pub struct AgentInfo {
     /// The agent's attempts (task executions), each with the total time for which it has been frozen. A
     /// finished attempt stays in this list until the leader has acknowledged its result.
     pub running: Vec<(Attempt, Duration)>,
+}
+
+impl AgentInfo {
+    /// Whether the agent is older than release 0.4.0, and could thus ignore a task's sandbox or signature. It finishes
+    /// its tasks, gets no new ones, and upgrades itself once it is idle.
+    pub(crate) fn is_outdated(&self) -> bool {
+        !FEATURES.iter().all(|wanted| self.features.iter().any(|feature| feature == wanted))
+    }
 }
 
 /// The resources that a worker offers to the scheduler.

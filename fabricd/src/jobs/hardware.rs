@@ -8,10 +8,6 @@ use kos_kernels::Gpu;
 
 use super::agent_protocol::DeviceStatus;
 
-/// The scheduler label of workers that can run several ranks (processes of a distributed job) in one sandbox.
-pub(super) const PER_NODE: &str = "per_node";
-/// The scheduler label of workers that can share a GPU among tasks.
-pub(super) const GPU_SHARING: &str = "gpu_sharing";
 const RDMA: &str = "rdma=yes";
 const MEMLOCK_LIMITED: &str = "memlock=limited";
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::agent_protocol::{PUBLIC_ADDRESSES, PublicAddresses, RouteState, Routes};
+use super::agent_protocol::{PublicAddresses, RouteState, Routes};
 use super::workers::Worker;
 
 /// The most recently sent routing table for services, and the workers that received it. The addresses in the
@@ -42,9 +42,7 @@ impl PublishedRoutes {
                     gateway.set_ip(local);
                 }
             }
-            if worker.info.features.iter().any(|feature| feature == PUBLIC_ADDRESSES) {
-                worker.executor.send_public_addresses(addresses.clone());
-            }
+            worker.executor.send_public_addresses(addresses.clone());
             worker.executor.send_routes(its);
         }
         *self = Self { addresses, routes, workers: workers.iter().map(|worker| worker.id).collect() };

@@ -15,7 +15,7 @@ use super::ranks::Ranks;
 use super::slurm::{SlurmAttempt, output_wrapper};
 use super::task_context;
 use super::user::JobUser;
-use crate::jobs::agent_protocol::{AgentInfo, PRIVATE_FETCHERS, SIGNATURES};
+use crate::jobs::agent_protocol::AgentInfo;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The bash wrapper that starts an actor, a long-running job that answers messages. The wrapper runs in
@@ -95,12 +95,9 @@ pub(super) fn build_task(
     let feeder = if spec.is_replaceable() { REPLACEABLE_ACTOR_WRAPPER } else { ACTOR_WRAPPER };
     let argv = spec::kernel_argv(KERNEL, &spec).unwrap_or_else(|| {
         if let Some(path) = &spec.upstream {
-            let mut dir = text(mount) + path;
-            // Every user can read the command line.
-            if worker.features.iter().any(|feature| feature == PRIVATE_FETCHERS) {
-                env.push((FETCHER_TARGET.to_owned(), std::mem::replace(&mut dir, "-".to_owned())));
-            }
-            return vec![FETCHER.to_owned(), "serve".to_owned(), dir];
+            // The directory goes into the environment, because every user can read the command line.
+            env.push((FETCHER_TARGET.to_owned(), text(mount) + path));
+            return [FETCHER, "serve", "-"].map(str::to_owned).into();
         }
         if begins_steps {
             return vec![text(&mount.join("bin/srun")), "--serve".to_owned()];
@@ -160,13 +157,16 @@ pub(super) fn build_task(
 
 /// Makes a shell that runs a single command replace itself with that command, which then receives the job's signals.
 fn replace_shell(program: &mut [String]) {
+    // The words that a POSIX shell or bash interprets itself, and that `exec` would not find as programs.
+    const SHELL_WORDS: &str = "! . : alias bg break cd command continue eval exec exit export fg getopts hash jobs read \
+                               readonly return set shift source time times trap type ulimit umask unalias unset wait";
     if let [shell, option, line] = program
         && (&**shell, &**option) == ("/bin/sh", "-c")
         && !line.trim().contains([';', '&', '|', '(', '\n'])
         && line
             .split_whitespace()
             .next()
-            .is_some_and(|first| first != "exec" && first != "." && !first.contains('='))
+            .is_some_and(|first| !SHELL_WORDS.split(' ').any(|word| word == first) && !first.contains('='))
     {
         *line = format!("exec {}", line.trim());
     }
@@ -200,13 +200,6 @@ fn image(spec: &Spec, home: PathBuf, wrapper_len: usize) -> Option<Image> {
 
 /// Makes the worker verify the task's image or, if it has none, its program.
 pub(super) fn require_signature(mut task: Task, spec: &Spec, worker: &AgentInfo) -> Result<Task> {
-    // An older agent would ignore the requirement.
-    if !worker.features.iter().any(|feature| feature == SIGNATURES) {
-        return Err(Error::new(
-            Kind::Invalid,
-            "the agent is too old to verify signed code; upgrade its machine",
-        ));
-    }
     let registry = worker.mount.join("kernels");
     // The job's own command line follows any wrappers.
     let own_len = spec.command.as_ref().map_or(0, Vec::len) + spec.args.len();
@@ -404,4 +397,22 @@ fn check_size(task: Task) -> Result<Task> {
 fn too_large() -> Error {
     let mib = MESSAGE_BYTES_MAX >> 20;
     Error::new(Kind::Invalid, format!("the task's arguments and environment exceed the limit of {mib} MiB"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_is_replaced_only_by_a_single_program() {
+        let replaced = |line: &str| {
+            let mut program = ["/bin/sh", "-c", line].map(str::to_owned);
+            replace_shell(&mut program);
+            program[2].clone()
+        };
+        assert_eq!(replaced("python train.py >log"), "exec python train.py >log");
+        for line in ["exit 3", "cd data", ". ./run", "exec train", "A=1 train", "prepare && train"] {
+            assert_eq!(replaced(line), line);
+        }
+    }
 }

@@ -23,17 +23,11 @@ use crate::clock;
 use crate::jobs::agent_lock;
 use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, PublicAddresses, Routes, Serving};
 use crate::jobs::claims::Claims;
-use crate::jobs::hardware::{self, GPU_SHARING, PER_NODE, normalize_label};
+use crate::jobs::hardware::{self, normalize_label};
 use crate::jobs::links::WorkerLinks;
 use crate::sync::change_counter::ChangeCounter;
 use crate::windows::MaintenanceWindows;
 
-/// The scheduler label of workers that support container images.
-pub(super) const IMAGES: &str = "images";
-/// The scheduler label of workers that support distributed jobs with several ranks.
-pub(super) const RANKS: &str = "ranks";
-/// The scheduler label of workers that support services.
-pub(super) const SERVICES: &str = "services";
 /// The maximum number of agents on the daemon's own machine.
 pub const AGENTS_MAX: usize = 32;
 /// The maximum number of connected workers. It allows for all agents on this machine, plus one agent on every
@@ -400,7 +394,7 @@ impl Workers {
 
     /// Returns the connected workers that can run and proxy services.
     pub(crate) fn with_services(&self) -> Vec<Worker> {
-        self.table().connected.values().filter(|worker| worker.info.has_services).cloned().collect()
+        self.table().connected.values().filter(|worker| !worker.info.is_outdated()).cloned().collect()
     }
 
     /// Tells the job runner that a worker has disconnected, and when the worker was last heard from.
@@ -449,21 +443,12 @@ impl Workers {
             };
             let labels = labels.iter().map(|(key, value)| normalize_label(&format!("{key}={value}")));
             let has_kernels = if worker.is_remote { worker.info.has_kernels } else { has_kernels };
-            let capabilities = [
-                (has_kernels, KERNEL),
-                (worker.info.has_images, IMAGES),
-                (worker.info.has_ranks, RANKS),
-                (worker.info.has_services, SERVICES),
-            ];
-            let capabilities =
-                capabilities.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
             let labels = labels
-                .chain(capabilities)
-                .chain([PER_NODE, GPU_SHARING].map(str::to_owned))
+                .chain(has_kernels.then(|| KERNEL.to_owned()))
                 .chain(worker.info.features.iter().cloned())
                 .chain(hardware::labels(&machine.gpus, &worker.devices))
                 .collect();
-            let draining = table.is_draining(worker);
+            let draining = table.is_draining(worker) || worker.info.is_outdated();
             (
                 worker.id,
                 NodeView {

@@ -87,11 +87,6 @@ impl Isolation {
         Ok(())
     }
 
-    #[must_use]
-    pub fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Chooses a job's sandbox.
     ///
     /// # Errors

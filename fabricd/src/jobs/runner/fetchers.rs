@@ -10,7 +10,6 @@ use kos_types::NodeId;
 use super::RunnerState;
 use super::scheduling::TaskDecision;
 use crate::jobs::active_jobs::ActiveJob;
-use crate::jobs::agent_protocol::FETCHERS;
 
 /// A worker that can run fetchers, the jobs that copy files from or to external storage.
 struct Candidate {
@@ -51,9 +50,7 @@ impl RunnerState {
                 all_tasks: here.count() + starting.count(),
             })
         };
-        let capable =
-            (0..nodes.len()).filter(|&node| nodes[node].labels.iter().any(|label| label == FETCHERS));
-        let mut candidates: Vec<_> = capable.filter_map(candidate).collect();
+        let mut candidates: Vec<_> = (0..nodes.len()).filter_map(candidate).collect();
         // The reader's machine is only a preference, so a record that cannot be read changes nothing.
         let link = kos_core::upstream::LinkRecord::all(&*self.node.db)
             .into_iter()

@@ -12,7 +12,6 @@ use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
 
 use super::{AttemptOutcome, RunnerState, RunningAttempt, TaskKey, attempt, id, run, stop};
 use crate::jobs::active_jobs::millis;
-use crate::jobs::agent_protocol::SITE;
 use crate::jobs::ranks::Ranks;
 use crate::jobs::schedule::{Delay, ScheduledTask};
 use crate::jobs::task::{build_task, require_signature};
@@ -59,10 +58,6 @@ impl RunnerState {
         self.describe_gpus(&ids, &mut nodes);
         for (id, node) in ids.iter().zip(&mut nodes) {
             node.draining |= self.replaced.values().any(|worker| worker == id);
-        }
-        if !self.node.schedule().policy.isolation.is_default() {
-            // An agent of the previous release would ignore these settings. It upgrades itself once it is idle.
-            nodes.iter_mut().for_each(|node| node.draining |= !node.labels.iter().any(|label| label == SITE));
         }
         (ids, nodes)
     }
