@@ -17,8 +17,10 @@ use crate::replica::{ReplicaInner, unexpected};
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for asking a peer to probe all machines.
 const PROBE_ALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum time between two searches for a better-connected leader.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause between two searches for a better-connected leader.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How much earlier than a transfer may be due the searches begin, in microseconds. One confirmation takes this long.
+pub(crate) const SEARCH_LEAD: u64 = PROBE_TIMEOUT.saturating_add(SEARCH_INTERVAL).as_micros() as u64;
 /// The time between two rounds in which the voters probe each other.
 const LINK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The payload of a probe. It exceeds a jumbo frame, because a faulty link may drop only large frames.
@@ -29,6 +31,27 @@ const PROBE_PAYLOAD: &[u8] = &[0; 16 << 10];
 pub(crate) struct LinkProbes {
     results: Reachability,
     started: Option<Instant>,
+}
+
+/// Decides whether consecutive searches prove that another machine is better connected than the leader.
+///
+/// One search proves nothing. When a machine returns from an outage, its peers regain contact at different times. A
+/// transfer at that moment would cost the machine's fenced mounts their locks, which only this leader can give back.
+#[derive(Debug, Default)]
+pub(crate) struct SearchResults {
+    /// The number of consecutive searches that have found a better machine.
+    found: u32,
+    /// Whether an earlier search found none. A machine is then more likely returning than partly cut off.
+    has_found_none: bool,
+}
+
+impl SearchResults {
+    /// Records the result of a search, and returns the machine that should take over.
+    fn confirm(&mut self, better: Option<NodeId>) -> Option<NodeId> {
+        self.has_found_none |= better.is_none();
+        self.found = if better.is_some() { self.found.saturating_add(1) } else { 0 };
+        better.filter(|_| self.found >= if self.has_found_none { 3 } else { 2 })
+    }
 }
 
 impl ReplicaInner {
@@ -83,6 +106,7 @@ impl ReplicaInner {
 
     pub(crate) fn forget_links(&self) {
         *lock(&self.links) = LinkProbes::default();
+        *lock(&self.searches) = SearchResults::default();
     }
 
     /// Probes `nodes` in parallel, and returns the reachable ones.
@@ -122,7 +146,7 @@ impl ReplicaInner {
             .filter(|node| *node != self.node_id && !unreachable.contains(node))
             .collect();
         if unreachable.is_empty() {
-            self.found_no_better.store(false, Ordering::SeqCst);
+            *lock(&self.searches) = SearchResults::default();
         }
         if unreachable.is_empty() || others.is_empty() || self.is_searching.swap(true, Ordering::SeqCst) {
             return Ok(());
@@ -131,10 +155,11 @@ impl ReplicaInner {
             (all.iter().copied().collect::<Vec<_>>(), unreachable.iter().copied().collect::<Vec<_>>());
         let inner = self.queues.inner();
         let search = move || {
-            if let Some(better) = inner
-                .upgrade()
-                .and_then(|inner| inner.confirmed(inner.find_better_leader(&others, &all, &unreachable)))
-            {
+            let confirmed = inner.upgrade().and_then(|inner| {
+                let better = inner.find_better_leader(&others, &all, &unreachable);
+                lock(&inner.searches).confirm(better)
+            });
+            if let Some(better) = confirmed {
                 kos_types::log!(
                     "kos-replication: transferring the leadership to {}, which reaches more machines",
                     better.name()
@@ -146,19 +171,6 @@ impl ReplicaInner {
         };
         let spawned = thread::Builder::new().name("reach".into()).spawn(search);
         spawned.map(drop).map_err(|e| Error::io("metadata: thread", &e))
-    }
-
-    /// Decides whether to transfer the leadership to a better-connected machine. The leader searches for such
-    /// a machine repeatedly. The parameter `better` is the result of the latest search.
-    ///
-    /// Returns that machine, unless the search before the latest one found nothing. In that case it returns
-    /// `None`, and one more search must confirm that a better machine exists.
-    ///
-    /// This avoids needless transfers. When a machine returns from an outage, its peers regain contact at
-    /// slightly different times. A peer can then briefly appear better connected than the leader.
-    fn confirmed(&self, better: Option<NodeId>) -> Option<NodeId> {
-        let may_be_returning = self.found_no_better.swap(better.is_none(), Ordering::SeqCst);
-        better.filter(|_| !may_be_returning)
     }
 
     /// Searches the candidates in `others` for a machine that is better connected than this leader. It must
@@ -182,5 +194,28 @@ impl ReplicaInner {
                 && self.probe_peers(&is_found).is_empty()
         };
         others.iter().copied().find(is_better)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of the first search that leads to a transfer.
+    fn first_transfer(are_better: &[bool]) -> Option<usize> {
+        let mut searches = SearchResults::default();
+        are_better.iter().position(|is_better| searches.confirm(is_better.then_some(NodeId(2))).is_some())
+    }
+
+    #[test]
+    fn lasting_partition_causes_a_transfer() {
+        assert_eq!(first_transfer(&[true, true]), Some(1));
+        assert_eq!(first_transfer(&[false, true, true, true]), Some(3));
+    }
+
+    #[test]
+    fn returning_machine_causes_no_transfer() {
+        assert_eq!(first_transfer(&[true]), None);
+        assert_eq!(first_transfer(&[true, false, true, true, false, true]), None);
     }
 }

@@ -624,7 +624,8 @@ impl ReplicaInner {
             roles::voters(&cluster_state, &current, &answering, &stopping),
         );
         if now >= since + MIN_TENURE {
-            if let Err(e) = self.search_better_leader(&all, &unreachable_for(missed)) {
+            let silent = unreachable_for(missed.saturating_sub(crate::connectivity::SEARCH_LEAD));
+            if let Err(e) = self.search_better_leader(&all, &silent) {
                 kos_types::log!("kos-replication: {e}");
             }
             // Transfer the leadership only if no change to the replicas or voters is pending. A transfer

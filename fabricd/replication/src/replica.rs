@@ -125,9 +125,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) queues: PeerQueues,
     /// True while a thread searches for a better-connected machine to take over the leadership.
     pub(crate) is_searching: AtomicBool,
-    /// True if the previous search for a better-connected leader found no candidate. The leader runs such
-    /// searches while it cannot reach some machine.
-    pub(crate) found_no_better: AtomicBool,
+    /// The results of those searches since this leader last reached all machines.
+    pub(crate) searches: Mutex<crate::connectivity::SearchResults>,
     pub(crate) links: Mutex<crate::connectivity::LinkProbes>,
     /// The machines that should not lead, as the current or last leadership on this machine has reported them.
     pub(crate) handicaps: Mutex<BTreeMap<NodeId, Handicap>>,
@@ -208,7 +207,7 @@ impl Replica {
             }),
             queues: PeerQueues::new(inner.clone()),
             is_searching: AtomicBool::new(false),
-            found_no_better: AtomicBool::new(false),
+            searches: Mutex::default(),
             links: Mutex::default(),
             handicaps: Mutex::default(),
             versions: Mutex::default(),
