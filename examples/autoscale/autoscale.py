@@ -16,6 +16,8 @@ import time
 from pathlib import Path
 
 MOUNT = Path(os.environ.get("KOS_MOUNT", "/kos"))
+# A task that has just made a machine busy can still count as waiting. This many seconds later, it no longer does.
+SETTLING_SECONDS = 5
 
 
 def main() -> None:
@@ -47,6 +49,7 @@ class Pool:
         self.options = options
         # For each machine that may exist, when it was last started or needed.
         self.needed_at: dict[str, float] = {}
+        self.busy_since: dict[str, float] = {}
 
     def adjust(self) -> None:
         options, now = self.options, time.monotonic()
@@ -64,7 +67,9 @@ class Pool:
                     self.run("kos", "drain", joined[host]["name"])
                 self.run(*options.stop, host)
                 del self.needed_at[host]
-        starting = len(self.needed_at.keys() - busy)
+        self.busy_since = {host: self.busy_since.get(host, time.monotonic()) for host in busy}
+        occupied = {host for host, since in self.busy_since.items() if now - since > SETTLING_SECONDS}
+        starting = len(self.needed_at.keys() - occupied)
         missing = max(0, math.ceil(waiting / options.jobs_per_machine) - starting)
         for host in [host for host in options.hosts if host not in self.needed_at][:missing]:
             self.needed_at[host] = time.monotonic()
