@@ -486,7 +486,7 @@ fn pending_removal_refuses_a_replacement_even_after_the_ttl() {
     assert!(times.is_cached(now + 2 * TTL_MAX, DIR, &name), "path walks wait for the removal");
     let later = now + 9 * TTL_MAX;
     times.prune(later);
-    assert!(!times.is_cached(later, DIR, &name), "a walk that holds the directory's lock must go on");
+    assert!(!times.is_cached(later, DIR, &name), "a walk that holds the directory's lock must continue");
     assert!(times.note_replacement(later, &key(0)));
     assert!(times.is_cached(later, DIR, &name), "the repeated call waits");
     times.end_sweep(DIR, name, true);
