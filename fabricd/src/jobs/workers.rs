@@ -392,9 +392,9 @@ impl Workers {
         all
     }
 
-    /// Returns the connected workers that can run and proxy services.
+    /// Returns the workers that need the routes to services. Those include outdated ones, whose tasks still run.
     pub(crate) fn with_services(&self) -> Vec<Worker> {
-        self.table().connected.values().filter(|worker| !worker.info.is_outdated()).cloned().collect()
+        self.table().connected.values().cloned().collect()
     }
 
     /// Tells the job runner that a worker has disconnected, and when the worker was last heard from.
