@@ -81,12 +81,15 @@ step.uring = env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 # stress-ng calls sync(2), which waits for every mount of the machine, including those that another step has paused.
 step.stress = tests/suites/run.sh stress
 step.fuzz = tests/fuzz/run.sh 3
-# An emulated cluster misses the product's own timeouts if other steps slow the emulator down.
-step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh pjdfstest fsx
-step.no-avx2 = $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
+SERIAL_STEPS := rust topology fuser uring stress fuzz
+
+GUEST_STEP := $(MACHINES) GUEST_CLOCK=instructions
+# KOS_POSIX_SECONDS is the deadline of pjdfstest and of fsx, which take less than half of it on the guest's clock.
+step.debian-kernel = $(GUEST_STEP) $(GUEST) env KOS_FSX_OPERATIONS=500 KOS_POSIX_SECONDS=120 tests/platforms/kernel.sh pjdfstest fsx
+step.no-avx2 = $(GUEST_STEP) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
 # This kernel maps direct descriptors, but does not drop their pages after a write.
-step.unpatched-kernel = $(MACHINES) GUEST_BACKPORT=linux-image-6.12.57+deb12-amd64 $(GUEST) tests/platforms/kernel.sh
-SERIAL_STEPS := rust topology fuser uring stress fuzz debian-kernel unpatched-kernel no-avx2
+step.unpatched-kernel = $(GUEST_STEP) GUEST_BACKPORT=linux-image-6.12.57+deb12-amd64 $(GUEST) tests/platforms/kernel.sh
+GUEST_STEPS := debian-kernel unpatched-kernel no-avx2
 
 step.chaos-1 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8
 step.chaos-2 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults full,flicker,down,drain,upgrade,clone,flip-bits
@@ -106,7 +109,7 @@ step.suites-uring = env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 step.imitated = $(MACHINES) tests/platforms/imitated.sh
 SCRIPT_STEPS := suites imitated upstream daily tutorials slurm python demo suites-fuser suites-uring
 
-FULL_STEPS := $(SERIAL_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
+FULL_STEPS := $(SERIAL_STEPS) $(GUEST_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
 STEP_TARGETS := $(addprefix test-,$(sort $(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS)))
 .PHONY: test test-full test-begin test-deps test-full-deps test-programs $(STEP_TARGETS)
 
@@ -121,7 +124,8 @@ test: test-begin
 
 # The steps that `make test` covers least come first, so that their failures show early.
 test-full: test-full-deps test-begin
-	@$(call steps,2,$(SCRIPT_STEPS)); $(call steps,2,$(CHAOS_STEPS)); $(call steps,1,$(SERIAL_STEPS)); $(conclude)
+	@$(call steps,2,$(GUEST_STEPS)); $(call steps,2,$(SCRIPT_STEPS)); $(call steps,2,$(CHAOS_STEPS)); \
+	$(call steps,1,$(SERIAL_STEPS)); $(conclude)
 
 # No test runs unless the checks and the build succeed.
 test-begin: test-deps rocksdb

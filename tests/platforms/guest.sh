@@ -3,6 +3,8 @@
 # The guest sees this machine's files under a writable overlay, and has the built programs in /usr/local/bin. It has an
 # empty disk at /tmp, and no network adapter. These variables change the guest:
 #   QEMU_OPTIONS   adds options, such as `-cpu Nehalem`
+#   GUEST_CLOCK    is `host` (the default) or `instructions`. With `instructions`, each instruction takes 8 ns on the
+#                  guest's clock, so deadlines in the guest do not depend on the host's speed or load.
 #   GUEST_KERNEL   names a kernel's metapackage. An arm64 kernel gets a small Debian system instead of this machine's.
 #   GUEST_BACKPORT names the package of one kernel version in bookworm-backports, which replaces GUEST_KERNEL
 #   GUEST_NETWORK  is the file of a network namespace for the emulator
@@ -12,6 +14,13 @@ target=${CARGO_TARGET_DIR:?make sets it}
 repository=$(cd "$(dirname "$0")/../.." && pwd)
 command="cd ${PWD@Q} && CARGO_TARGET_DIR=${target@Q} ${*@Q}"
 read -ra options <<<"${QEMU_OPTIONS:-}"
+case ${GUEST_CLOCK:-host} in
+host) boot_options='' ;;
+# Linux 6.1 spins without a timer while it starts its second processor at boot, so QEMU 7.2 would never switch to that
+# processor. The guest starts it later instead.
+instructions) options+=(-icount shift=3) boot_options=maxcpus=1 ;;
+*) echo "guest.sh: GUEST_CLOCK must be host or instructions" >&2; exit 2 ;;
+esac
 work=$(mktemp -d /var/tmp/kosfs-guest.XXXXXX)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
@@ -80,6 +89,7 @@ trap '/bin/busybox poweroff -nf' EXIT
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin HOME=/root KOS_CONFIG=/dev/null KOS_GUEST=1
 mount -t proc none /proc
 mount -t sysfs none /sys
+[ -z "$boot_options" ] || echo 1 >/sys/devices/system/cpu/cpu1/online
 mount -t cgroup2 none /sys/fs/cgroup
 mount -t devtmpfs none /dev
 mkdir /dev/shm /dev/pts
@@ -102,7 +112,7 @@ truncate -s 2G spare-disk
 # HPET clock, repeated translations of the same code, and the clearing of each allocation.
 timeout 60m "${qemu[@]}" -accel tcg,thread=single -smp 2 -m 3072 -nodefaults -nic none -display none -no-reboot \
     -serial stdio -kernel "$cache/vmlinuz" -initrd initrd.cpio \
-    -append "console=$console quiet panic=-1 mitigations=off no_timer_check tsc=reliable norandmaps init_on_alloc=0" \
+    -append "console=$console quiet panic=-1 mitigations=off no_timer_check tsc=reliable norandmaps init_on_alloc=0 $boot_options" \
     -drive "file=$disk,format=raw,if=virtio,cache=unsafe" -drive file=spare-disk,format=raw,if=none,id=spare,cache=unsafe \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap "${options[@]}" </dev/null |
     tee console

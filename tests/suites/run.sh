@@ -455,8 +455,8 @@ if [ -n "$long" ]; then
     run sqlite-wal 1800 sqlite WAL 20000
     run sqlite-rollback 3600 sqlite DELETE 2000
 else
-    run pjdfstest 300 posix
-    run fsx 300 exercise fsx "${KOS_FSX_OPERATIONS:-5000}" 1 2 3
+    run pjdfstest "${KOS_POSIX_SECONDS:-300}" posix
+    run fsx "${KOS_POSIX_SECONDS:-300}" exercise fsx "${KOS_FSX_OPERATIONS:-5000}" 1 2 3
     run fsx-aligned 120 exercise fsx-aligned 5000 11
     run fio 120 verify psync 64M
     run fio-mmap 120 verify mmap 64M
